@@ -190,6 +190,23 @@ impl Network {
         Ok(link)
     }
 
+    /// Limits the cable of every machine in both directions. Packets wait for at most `queue`, and further ones are
+    /// dropped. New connections use CUBIC, the default of Linux, which fills such a queue.
+    ///
+    /// # Errors
+    /// `ip` or `tc` has failed.
+    pub fn limit_bandwidth(&self, mbit_per_s: u32, queue: Duration) -> anyhow::Result<()> {
+        let name = &self.name;
+        let subnet = Ipv4Addr::from(self.subnet);
+        let limit = format!("root tbf rate {mbit_per_s}mbit burst 64k latency {}ms", queue.as_millis());
+        for number in 1..=self.machine_count {
+            run_iproute("tc", &format!("qdisc replace dev {name}v{number} {limit}"))?;
+            run_iproute("tc", &format!("-n {name}n{number} qdisc replace dev eth0 {limit}"))?;
+            run_ip(&format!("-n {name}n{number} route replace {subnet}/28 dev eth0 congctl cubic"))?;
+        }
+        Ok(())
+    }
+
     fn address(&self, number: u8) -> Ipv4Addr {
         Ipv4Addr::from(self.subnet | u32::from(number))
     }
@@ -207,7 +224,12 @@ impl Drop for Network {
 }
 
 fn run_ip(args: &str) -> anyhow::Result<()> {
-    let output = Command::new("ip").args(args.split(' ')).output().context("run ip (Debian package iproute2)")?;
-    anyhow::ensure!(output.status.success(), "ip {args}: {}", String::from_utf8_lossy(&output.stderr).trim());
+    run_iproute("ip", args)
+}
+
+fn run_iproute(program: &str, args: &str) -> anyhow::Result<()> {
+    let output = Command::new(program).args(args.split(' ')).output();
+    let output = output.with_context(|| format!("run {program} (Debian package iproute2)"))?;
+    anyhow::ensure!(output.status.success(), "{program} {args}: {}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(())
 }

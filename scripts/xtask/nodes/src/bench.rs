@@ -24,6 +24,7 @@ mod pools;
 mod procfs;
 mod reactions;
 mod reexec;
+mod replacement;
 mod report;
 mod scrub;
 mod search;
@@ -155,6 +156,9 @@ enum Benchmark {
     },
     /// Clusters whose nodes have equal CPU quotas: rates as multiples of one node, and pauses. Needs root
     Nodes(nodes::NodesOptions),
+    /// Replacement of a dead node over slow links, under load: its duration, and the pauses of each shard. Needs root
+    #[command(name = "replace")]
+    Replacement(replacement::ReplacementOptions),
     /// `send`, `latency`, `fanout`, `echo`, `idle`, `start` and `groups`
     All,
 }
@@ -176,6 +180,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         Benchmark::App(app_options) => app_options.check()?,
         Benchmark::Soak(_) => cluster::check_sizes(&[soak::NODES])?,
         Benchmark::Nodes(nodes_options) => nodes_options.check()?,
+        Benchmark::Replacement(_) => cluster::check_sizes(&[replacement::SIZE.nodes])?,
         Benchmark::Overload(overload_options) => overload_options.check()?,
         Benchmark::Wave(wave_options) => wave_options.check()?,
         Benchmark::Pools(pools_options) => pools_options.check()?,
@@ -216,6 +221,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         Benchmark::Scaling => bench.scaling(),
         Benchmark::Pages { user_count } => manager_pages::run(&root, &bench.bin_dir, *user_count),
         Benchmark::Nodes(nodes_options) => bench.nodes(nodes_options),
+        Benchmark::Replacement(replacement_options) => bench.replacement(replacement_options),
         Benchmark::All => bench.all(),
     }
 }

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use wk_types::Bucket;
+
 use crate::TEST_TIMEOUT;
 
 /// Random number generator (splitmix64). The same seed gives the same numbers on every machine.
@@ -242,6 +244,19 @@ impl LoadPlan {
         Self::closed_loop(users, neighbours.chain(opposites).chain([group]).collect())
     }
 
+    /// Two users in one group for each shard. Group `n` and its users are in shard `n`, so they need no other one.
+    pub fn per_shard(shard_count: u16) -> Self {
+        let mut users = Vec::new();
+        let mut channels = Vec::new();
+        for shard in 0..shard_count {
+            let id = name_in_shard("g", shard, shard_count);
+            let members = vec![users.len(), users.len() + 1];
+            channels.push(ChannelSpec::Group { id, members, offline_members: Vec::new() });
+            users.extend(["left", "right"].map(|prefix| name_in_shard(prefix, shard, shard_count)));
+        }
+        Self::closed_loop(users, channels)
+    }
+
     /// Adds a user whose only connection never reads, as a member of every fourth group.
     pub fn add_stuck_user(&mut self) {
         let user = self.users.len();
@@ -291,4 +306,10 @@ impl LoadPlan {
 /// Uids of the sender and of the receiver of a pair.
 pub fn pair_uids(pair: usize) -> (String, String) {
     (format!("left{pair}"), format!("right{pair}"))
+}
+
+/// Returns a uid or group id that begins with `prefix`, and belongs to this shard.
+pub fn name_in_shard(prefix: &str, shard: u16, shard_count: u16) -> String {
+    let mut names = (0_u32..).map(|number| format!("{prefix}{number}"));
+    names.find(|name| Bucket::for_key(name).index() % shard_count == shard).unwrap_or_default()
 }

@@ -11,7 +11,9 @@ use tokio::sync::{broadcast, watch};
 use wk_os::clock::micros;
 
 use crate::load::plan::LoadPlan;
-use crate::load::records::{AckedMessage, Delivery, SendResponse, SentMessage, SourceRecord, WebhookRecord};
+use crate::load::records::{
+    AckedMessage, Delivery, MessageKey, SendResponse, SentMessage, SourceRecord, WebhookRecord,
+};
 
 /// A subscriber that lags by more acknowledgements than this misses the oldest ones.
 const ACK_BACKLOG_MAX: usize = 256;
@@ -152,8 +154,15 @@ impl Recorder {
         self.acks.subscribe()
     }
 
-    pub(super) fn record_delivery(&self, source: usize, delivery: Delivery) {
-        self.sources[source].lock().deliveries.push(delivery);
+    pub(super) fn record_delivery(
+        &self,
+        source: usize,
+        key: Option<MessageKey>,
+        channel: Option<usize>,
+        (id, seq): (i64, u64),
+    ) {
+        let at_us = self.now_us();
+        self.sources[source].lock().deliveries.push(Delivery { key, channel, id, seq, at_us });
     }
 
     pub(super) fn record_end(&self, source: usize, reason: String) {

@@ -85,6 +85,7 @@ pub struct Delivery {
     pub channel: Option<usize>,
     pub id: i64,
     pub seq: u64,
+    pub at_us: u64,
 }
 
 /// Records of one source.

@@ -15,7 +15,7 @@ use crate::json_client::JsonClient;
 use crate::load::endpoint::{Endpoint, EndpointResolver, PROBE_AFTER_SILENCE, PROBE_FAILURES_MAX, PROBE_INTERVAL};
 use crate::load::plan::{LoadPlan, Protocol, Rng};
 use crate::load::recorder::{Phase, Recorder};
-use crate::load::records::{Delivery, MessageKey};
+use crate::load::records::MessageKey;
 
 /// Mean time between two messages of a backend.
 const BACKEND_SEND_INTERVAL: Duration = Duration::from_millis(100);
@@ -308,9 +308,7 @@ impl LoadClient {
         let id_and_seq = (message.message_id, message.message_seq);
         match self.channels_by_name.get(&(message.channel_id.clone(), message.channel_type)) {
             Some(&channel) => self.record_delivery(key, channel, &message.from_uid, id_and_seq),
-            None => self
-                .recorder
-                .record_delivery(self.source, Delivery { key, channel: None, id: id_and_seq.0, seq: id_and_seq.1 }),
+            None => self.recorder.record_delivery(self.source, key, None, id_and_seq),
         }
     }
 
@@ -319,8 +317,7 @@ impl LoadClient {
         let newest = self.newest_seqs.entry(channel).or_default();
         *newest = seq.max(*newest);
         let is_valid_sender = key.is_some_and(|k| sender_matches(&self.recorder.plan, k, from));
-        self.recorder
-            .record_delivery(self.source, Delivery { key, channel: is_valid_sender.then_some(channel), id, seq });
+        self.recorder.record_delivery(self.source, key, is_valid_sender.then_some(channel), (id, seq));
     }
 }
 

@@ -52,7 +52,7 @@ pub(super) struct BenchCluster<'a> {
     interrupted: &'a AtomicBool,
     pub(super) nodes: Vec<ClusterNode>,
     /// Dropped after the nodes.
-    network: Network,
+    pub(super) network: Network,
     /// Number of nodes that keep the messages of each shard.
     replication_factor: u8,
     /// Time from the start of the first node until the shards were spread.
@@ -145,10 +145,17 @@ impl<'a> BenchCluster<'a> {
     }
 
     /// Repeats `check` until it succeeds.
-    pub(super) fn wait_until(&self, mut check: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {
-        let result = Poller::new(WAIT_TIMEOUT)
-            .every(POLL_INTERVAL)
-            .poll_blocking(|| self.check_interrupt().map(|()| check().into()));
+    pub(super) fn wait_until(&self, check: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {
+        self.wait_with(Poller::new(WAIT_TIMEOUT).every(POLL_INTERVAL), check)
+    }
+
+    /// Like [`Self::wait_until`], with another timeout or interval.
+    pub(super) fn wait_with(
+        &self,
+        poller: Poller,
+        mut check: impl FnMut() -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let result = poller.poll_blocking(|| self.check_interrupt().map(|()| check().into()));
         self.check_interrupt()?;
         result
             .map_err(|err| anyhow::anyhow!("{err:#}{}", self.nodes.iter().map(ClusterNode::output).collect::<String>()))
@@ -260,6 +267,11 @@ impl ClusterNode {
             pids.insert(format!("{}/{}/{pid}", self.id, program.trim()), u64::from(pid));
         }
         pids
+    }
+
+    /// Size of the node's database, without the raft log. Unit: bytes.
+    pub(super) fn database_bytes(&self) -> u64 {
+        allocated_bytes(&self.dir.path().join("data/cluster"))
     }
 
     /// Kills all processes of the node.

@@ -42,8 +42,12 @@ impl HttpClient {
 
     /// Sends a request that must be answered with 200. Returns the response body.
     pub(super) fn post(&mut self, path: &str, body: &Value) -> anyhow::Result<String> {
+        self.post_text(path, &body.to_string())
+    }
+
+    /// Like [`Self::post`], with a body that is already encoded.
+    pub(super) fn post_text(&mut self, path: &str, body: &str) -> anyhow::Result<String> {
         let address = &self.address;
-        let body = body.to_string();
         let head = format!(
             "POST {path} HTTP/1.1\r\nHost: {address}\r\nContent-Type: application/json\r\nContent-Length: {}",
             body.len()

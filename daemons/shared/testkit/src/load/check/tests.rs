@@ -56,7 +56,7 @@ impl FakeRun {
         self.histories[channel].push(HistoryEntry { seq, id, key: Some(key), from: from.into() });
         self.webhooks.push(WebhookRecord { key: Some(key), id, seq });
         for conn in self.plan.receivers(channel, source).collect::<Vec<_>>() {
-            self.sources[conn].deliveries.push(Delivery { key: Some(key), channel: Some(channel), id, seq });
+            self.sources[conn].deliveries.push(Delivery { key: Some(key), channel: Some(channel), id, seq, at_us: 0 });
         }
         key
     }
@@ -247,7 +247,7 @@ fn detects_missing_and_mismatched_delivery() {
     assert_eq!(run.findings().violations, std::slice::from_ref(&expected));
     assert!(expected.may_be_transient());
     let mut run = FakeRun::clean();
-    run.sources[3].deliveries.push(Delivery { key: None, channel: None, id: 77, seq: 1 });
+    run.sources[3].deliveries.push(Delivery { key: None, channel: None, id: 77, seq: 1, at_us: 0 });
     assert_eq!(run.findings().violations, [Violation::DeliveryMismatch { conn: 3, id: 77, seq: 1 }]);
     let mut run = FakeRun::clean();
     let mut wrong = run.sources[2].deliveries[0];
@@ -324,7 +324,7 @@ fn missed_delivery_is_allowed_only_while_disconnected() {
     run.sources[2].sent[late.index as usize].at_us = 500;
     run.sources[2].sent[late.index as usize].responses[0].at_us = 700;
     // The source gets its own message on a later connection of its user.
-    run.sources[2].deliveries.push(Delivery { key: Some(late), channel: Some(1), id: 1005, seq: 4 });
+    run.sources[2].deliveries.push(Delivery { key: Some(late), channel: Some(1), id: 1005, seq: 4, at_us: 0 });
     run.sources[3].deliveries.retain(|delivery| delivery.key != Some(late) && delivery.key != Some(early));
     assert_eq!(run.violation_kinds(), ["not delivered", "sent back to its sender"]);
     for source in [2, 3] {

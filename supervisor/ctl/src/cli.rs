@@ -151,7 +151,7 @@ pub(crate) enum Command {
     /// Stops the node, or the named daemons
     ///
     /// Without names, finishes the accepted work and stops all daemons in reverse order, also if their supervisor
-    /// is dead.
+    /// is dead. It warns first if the quorum of the cluster needs this node.
     Stop {
         /// Daemons or instances
         names: Vec<String>,
@@ -367,6 +367,7 @@ pub(crate) enum Command {
     ///
     /// Without a command, shows the nodes, whether their replicas are in sync, and any problems. SHARDS is the number
     /// of shards whose work a node does, and REPLICAS the number that it stores. A cluster has at most 16 nodes.
+    /// Stop a node only while this says "One node may fail", or more.
     Nodes {
         #[command(subcommand)]
         command: Option<NodesCommand>,
@@ -500,7 +501,8 @@ pub(crate) enum NodesCommand {
     },
     /// Moves the work of a node to the others and waits for that; the drained node keeps its replicas and its clients
     ///
-    /// If its shards cannot be moved in four attempts, they fail over, and its clients have to reconnect.
+    /// If its shards cannot be moved in four attempts, they fail over, and its clients have to reconnect. It
+    /// warns first if the quorum needs this node, so that it must not be stopped.
     Drain {
         /// Node id
         #[arg(value_parser = clap::value_parser!(u16).range(1..=1023))]

@@ -96,6 +96,16 @@ pub(crate) async fn dial(daemon: Daemon, node: NodeSelector<'_>) -> Result<Daemo
     }
 }
 
+/// Connects to the cluster daemon of this node. Unlike [`dial`], it does not wait for one that is known not to run.
+pub(crate) async fn dial_running_cluster(node: NodeSelector<'_>) -> Option<DaemonChannel> {
+    if let Daemons::Direct(dir) = Daemons::find(node).ok()?
+        && !daemon_sockets::is_cluster_started(&dir.join(NODE_SOCKET)).await
+    {
+        return None;
+    }
+    dial(Daemon::Cluster, node).await.ok()
+}
+
 /// Whether this user may not open the sockets in this runtime folder.
 fn is_closed(dir: &Path) -> bool {
     UnixStream::connect(dir.join(NODE_SOCKET)).is_err_and(|err| err.kind() == io::ErrorKind::PermissionDenied)

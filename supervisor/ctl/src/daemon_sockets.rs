@@ -6,11 +6,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::timeout;
-use wk_proto::lifecycle::v1::WaitsRequest;
-use wk_proto::lifecycle::v1::lifecycle_client::LifecycleClient;
 use wk_proto::supervisor::v1 as pb;
-use wk_rpc::table::{NodeTableWatch, RowState, watch, watch_in_cluster};
-use wk_rpc::{InstanceRow, Table, dial_lazy};
+use wk_rpc::table::{NodeTableWatch, RowState, startup_wait_reason, watch, watch_in_cluster};
+use wk_rpc::{InstanceRow, Table};
 use wk_types::{Daemon, Exit};
 
 use crate::limits::CALL_TIMEOUT;
@@ -84,11 +82,8 @@ fn bucket_owners(table: &Table, pool: Daemon) -> Option<Vec<InstanceRow>> {
     owners.into_iter().map(|addr| table.row(pool, addr).filter(|row| row.is_dialable()).cloned()).collect()
 }
 
-/// Returns what the cluster daemon of this node waits for, if it is still starting. Other daemons cannot answer until
-/// it is ready.
-async fn startup_wait_reason(node_table: &Table) -> Option<String> {
-    let row = node_table.local_instances(Daemon::Cluster).find(|row| row.state == RowState::Starting)?;
-    let mut cluster = LifecycleClient::new(dial_lazy(row.health_socket.clone()));
-    let reply = timeout(CALL_TIMEOUT, cluster.waits(WaitsRequest { known: "?".into() })).await.ok()?.ok()?;
-    Some(reply.into_inner().why).filter(|reason| !reason.is_empty())
+/// Whether the cluster daemon of this node runs, and has finished its start.
+pub(crate) async fn is_cluster_started(node_socket: &Path) -> bool {
+    let Some(node_table) = loaded(watch(node_socket, "wkctl", 0), RESTART_TIMEOUT).await else { return false };
+    node_table.get().local_instances(Daemon::Cluster).any(|row| row.is_dialable() && row.state != RowState::Starting)
 }

@@ -20,6 +20,7 @@ mod display;
 mod events;
 mod forced_removal;
 mod moves;
+pub(crate) mod quorum_warning;
 mod remove_address;
 mod replication_factor;
 
@@ -31,6 +32,8 @@ use moves::{drain, remove, removed_message};
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A node that was silent for longer counts as unreachable. Unit: ms.
 const UNREACHABLE_AFTER_MS: u64 = 2_000;
+/// End of the message about a removal after which replicas are rebuilt.
+const WAIT_FOR_TOLERANCE: &str = "Stop no other node until `wkctl nodes` says \"One node may fail\"";
 
 /// Carries out a command. Without one, shows the nodes.
 pub(crate) async fn run(
@@ -65,6 +68,7 @@ pub(crate) async fn run(
             replication_factor::set(&mut client, *number, *yes).await?
         }
         Some(NodesCommand::Drain { id }) => {
+            quorum_warning::before_drain(&mut client, (*id).into(), output).await;
             let note = || format!("the drain continues; `wkctl nodes resume {id}` undoes it");
             interrupt::with_note(drain(&mut client, (*id).into(), output), output, note).await?
         }

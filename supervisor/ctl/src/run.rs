@@ -134,6 +134,9 @@ async fn run(cli: Cli, env: &Env) -> Result<Exit, Failure> {
         _ => node.find()?,
     };
     caller_variables::warn_if_ignored(&command, node, &state, output);
+    if let Command::Stop { names, .. } = &command {
+        Box::pin(nodes::quorum_warning::before_stop(node, names, output)).await;
+    }
     match (need, &state) {
         (_, NodeState::Inaccessible { .. }) => Err(node.failure(&state)),
         (_, NodeState::Supervised { dir }) => Box::pin(run_with_supervisor(command, node, dir, output)).await,

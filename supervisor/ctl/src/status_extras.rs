@@ -94,6 +94,9 @@ impl StatusExtras {
                 false => reply.summary.replace(NodesReply::ALL_IS_WELL, NodesReply::STILL_STORING),
             };
             push_line(&summary, reply.write_blocker.is_empty() && reply.may_fail > 0);
+            if let Some(remedy) = &reply.remedy {
+                push_line(remedy, false);
+            }
             if let Some(local) = reply.nodes.iter().find(|node| reply.distributed && node.id == reply.node) {
                 push_line(&format!("This node has {} of {} shards.", local.home_shards, reply.shards), true);
             }

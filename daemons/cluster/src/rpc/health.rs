@@ -7,8 +7,11 @@ use wk_cluster_control::{Health, Outage};
 use wk_cluster_peer::limits::UNREACHABLE_AFTER;
 use wk_proto::cluster::v1::{NodeProblem, NodeState, NodesReply, OutageCause, ShardOutage, TroubleKind};
 use wk_proto::{Reason, reasons};
+use wk_topology::planner::Cause;
 use wk_types::NodeId;
 use wk_types::features::LEVEL_RECOVERY;
+
+mod tolerance;
 
 pub(super) fn is_reachable(node: &NodeState) -> bool {
     node.silent_ms.is_some_and(|silence| u128::from(silence) <= UNREACHABLE_AFTER.as_millis())
@@ -24,12 +27,14 @@ pub(super) struct Findings {
     /// Its CPU shortage, slow disk and slow links.
     pub(super) delays: Vec<Reason>,
     pub(super) others: Vec<Reason>,
+    /// Why the planner has taken its work away.
+    pub(super) cause: Option<Cause>,
 }
 
 /// Problems of a node, the worst first.
 pub(super) fn node_problems(
     node: &NodeState,
-    Findings { sender, links, delays, others }: &Findings,
+    Findings { sender, links, delays, others, cause }: &Findings,
 ) -> Vec<NodeProblem> {
     let problem = |kind: TroubleKind, reason: Reason| NodeProblem {
         node: node.id,
@@ -64,6 +69,8 @@ pub(super) fn node_problems(
     }));
     if node.down && delays.iter().any(|delay| delay.code == reasons::CPU_SHORTAGE) {
         problems.push(problem(TroubleKind::Slow, reasons::marked_down_for_cpu()));
+    } else if let Some(cause) = cause.filter(|cause| node.down && cause.is_slowness()) {
+        problems.push(problem(TroubleKind::Cut, reasons::marked_down_for_slowness(cause.describe())));
     } else if node.down {
         problems.push(problem(TroubleKind::Cut, reasons::marked_down()));
     } else if node.no_clients && node.process_problems.is_empty() {
@@ -103,7 +110,7 @@ pub(super) fn assess_availability(mut reply: NodesReply, voter_sets: &[Vec<u32>]
     reply.outages = group_outages(&reply, health);
     // A new replica does not know its voters yet.
     let node_voters = voter_sets.first().filter(|voters| !voters.is_empty()).unwrap_or(&reply.voters);
-    let is_intact = |id: u32| find(&reply, id).is_some_and(|node| is_reachable(node) && node.lost_entries.is_empty());
+    let is_intact = |id: u32| find(&reply, id).is_some_and(|node| is_reachable(node) && !lacks_entries(node));
     let missing: Vec<u32> = node_voters.iter().copied().filter(|id| !is_intact(*id)).collect();
     // A node that is down may see from relayed states that the others work without it.
     let others_work = find(&reply, reply.node).is_some_and(|node| node.down) && reply.stopped_shards() < reply.shards;
@@ -115,10 +122,9 @@ pub(super) fn assess_availability(mut reply: NodesReply, voter_sets: &[Vec<u32>]
         // With one cause for each owner, the first one is enough.
         let outage = reply.outages.first().cloned().unwrap_or_default();
         (reply.write_blocker_reason, reply.write_blocker) = (outage.reason, outage.text);
-    } else if reply.outages.is_empty() {
-        reply.may_fail = spare_voters(&reply, voter_sets);
     }
     reply.no_majority = no_majority;
+    tolerance::assess(&mut reply, voter_sets);
     reply.summary = summary_text(&reply);
     if reply.nodes.iter().any(|node| !node.zone.is_empty()) {
         let blocker = zone_blocker(&reply, voter_sets);
@@ -134,8 +140,14 @@ fn find(reply: &NodesReply, id: u32) -> Option<&NodeState> {
 
 /// Whether a quorum can rely on a node.
 fn is_reliable(node: &NodeState) -> bool {
-    let faults = [&node.lost_entries, &node.cannot_store, &node.damaged];
-    is_reachable(node) && !node.down && !node.slow_disk && faults.iter().all(|text| text.is_empty())
+    let can_store = node.cannot_store.is_empty() && node.damaged.is_empty() && !node.slow_disk;
+    is_reachable(node) && !node.down && can_store && !lacks_entries(node)
+}
+
+/// Whether a node has yet to fetch lost entries. A past loss of messages is reported for days, but leaves no gap.
+fn lacks_entries(node: &NodeState) -> bool {
+    let reason = node.reasons.as_ref().and_then(|coded| coded.lost_entries.as_ref());
+    !node.lost_entries.is_empty() && reason.is_none_or(|reason| reason.code != reasons::MESSAGES_LOST)
 }
 
 /// Explains why not every zone may fail.
@@ -166,19 +178,6 @@ fn zone_blocker(reply: &NodesReply, voter_sets: &[Vec<u32>]) -> Option<String> {
 fn survives_zone_loss(reply: &NodesReply, voters: &[u32], zone: &str) -> bool {
     let others = voters.iter().filter_map(|id| find(reply, *id)).filter(|node| node.zone != zone);
     others.filter(|node| is_reliable(node)).count() > voters.len() / 2
-}
-
-/// Number of voters that the worst group has beyond its quorum, without those that a quorum cannot rely on.
-fn spare_voters(reply: &NodesReply, voter_sets: &[Vec<u32>]) -> u32 {
-    let known_sets = voter_sets.iter().filter(|voters| !voters.is_empty());
-    let fewest = known_sets.map(|voters| spare_count(reply, voters)).min();
-    u32::try_from(fewest.unwrap_or_else(|| spare_count(reply, &reply.voters))).unwrap_or(u32::MAX)
-}
-
-/// The number of reliable voters beyond a majority.
-fn spare_count(reply: &NodesReply, voters: &[u32]) -> usize {
-    let reliable = voters.iter().filter(|id| find(reply, **id).is_some_and(is_reliable));
-    reliable.count().saturating_sub(voters.len() / 2 + 1)
 }
 
 fn group_outages(reply: &NodesReply, health: &Health) -> Vec<ShardOutage> {

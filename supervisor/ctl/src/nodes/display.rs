@@ -40,6 +40,7 @@ fn node_json(node: &NodeState, reply: &NodesReply) -> Value {
         "homes": node.home_shards,
         "copies": node.replica_shards,
         "down": node.down,
+        "needed_for_quorum": node.needed_for_quorum,
         "replacement": node.replacement.as_ref().map(|note| note.code.trim_start_matches("replacement_")),
         "silent_ms": node.silent_ms,
         "clock_ms": node.clock_ms,
@@ -68,6 +69,7 @@ pub(crate) fn cluster_health_json(reply: &NodesReply) -> Value {
         "outages": reply.outages.iter().map(outage_json).collect::<Vec<_>>(),
         "outlook": reply.summary,
         "may_fail": reply.may_fail,
+        "remedy": reply.remedy.as_ref().map(|remedy| &remedy.text),
         "zone_may_fail": reply.zone_may_fail,
         "nothing_stored": reply.write_blocker,
         "troubles": reply.problems.iter().map(problem_json).collect::<Vec<_>>(),
@@ -190,6 +192,9 @@ pub(super) fn render_table(reply: &NodesReply, width: Option<usize>) -> String {
     }
     if !reply.summary.is_empty() {
         text.push_str(&format!("\n\n{}", reply.summary));
+    }
+    if let Some(remedy) = &reply.remedy {
+        text.push_str(&format!("\n{remedy}"));
     }
     if reply.zone_may_fail.is_some() {
         text.push_str(&format!("\n{}", reply.zone_summary));

@@ -128,10 +128,7 @@ fn describe_result(ids: &[u32], done: &ForceRemoveReply) -> String {
     let shards: Vec<u32> = done.shards.iter().map(|shard| shard.shard).collect();
     let restarted =
         if shards.is_empty() { String::new() } else { format!("; restarted shards: {}", join(&shards, ", ")) };
-    format!(
-        "removed {}{restarted}. Stop no other node until `wkctl nodes` says that all replicas are in place",
-        node_names(ids)
-    )
+    format!("removed {}{restarted}. {}", node_names(ids), super::WAIT_FOR_TOLERANCE)
 }
 
 fn to_json(ids: &[u32], done: &ForceRemoveReply) -> Value {

@@ -9,7 +9,7 @@ use wk_proto::cluster::v1::{DrainRequest, NodeState, NodesReply, NodesRequest, R
 use wk_types::Exit;
 
 use super::display::state_label;
-use super::{CALL_TIMEOUT, call, is_reachable, no_answer, status_failure};
+use super::{CALL_TIMEOUT, WAIT_FOR_TOLERANCE, call, is_reachable, no_answer, status_failure};
 use crate::cli::OutputFormat;
 use crate::daemon_client::DaemonChannel;
 use crate::failure::Failure;
@@ -161,8 +161,7 @@ pub(super) fn removed_message(id: u16, remaining: usize, is_rebuilding: bool) ->
         "node {id} is removed: stop it there. It can rejoin with an empty data folder and another cluster.nodeId"
     );
     if is_rebuilding {
-        text += ". Its replicas are being rebuilt from the other nodes: stop no other node until `wkctl nodes` says \
-                 that all replicas are in place";
+        text = format!("{text}. Its replicas are being rebuilt from the other nodes. {WAIT_FOR_TOLERANCE}");
     }
     if remaining == 2 {
         format!("{text}. Two nodes are left: there is no failover if the serving node fails")

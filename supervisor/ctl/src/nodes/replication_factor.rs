@@ -16,7 +16,10 @@ use crate::json;
 pub(super) async fn show(client: &mut NodesClient<DaemonChannel>, output: OutputFormat) -> Result<Exit, Failure> {
     let reply = call(client.list(NodesRequest {})).await?;
     let name = if reply.replication_factor == 0 { "all".to_owned() } else { reply.replication_factor.to_string() };
-    json::print(output, &to_json(&reply), vec![name.as_str()], || describe(&reply))
+    json::print(output, &to_json(&reply), vec![name.as_str()], || match &reply.remedy {
+        Some(remedy) => format!("{}\n{remedy}", describe(&reply)),
+        None => describe(&reply),
+    })
 }
 
 /// Changes the setting, without waiting for the replicas to move. Returns the text for the operator.
@@ -61,8 +64,8 @@ pub(super) fn describe(reply: &NodesReply) -> String {
     }
     match reply.shards_moving {
         0 if should_limit(reply) => format!(
-            "{setting}\nWith `wkctl nodes copies 3`, the cluster stores more messages, but only one node may fail at a \
-             time."
+            "{setting}\nWith `wkctl nodes copies 3`, the cluster stores more messages, but survives the loss of \
+             only one node at a time."
         ),
         0 if reply.replication_factor == 0 || !unusable.is_empty() => setting,
         0 => format!("{setting} All replicas are in place."),
@@ -90,9 +93,9 @@ fn describe_setting(replication_factor: u32, node_count: Option<usize>) -> Strin
 fn changed_message(replication_factor: u32, may_fail: u32, reply: Option<&NodesReply>) -> String {
     let setting = describe_setting(replication_factor, reply.map(|reply| reply.nodes.len()));
     let mut tolerance = match may_fail {
-        0 => "no node may fail".to_owned(),
-        1 => "1 node may fail".to_owned(),
-        count => format!("{count} nodes may fail"),
+        0 => "the cluster has no fault tolerance".to_owned(),
+        1 => "the cluster can survive the loss of 1 node".to_owned(),
+        count => format!("the cluster can survive the loss of {count} nodes"),
     };
     if reply.is_some_and(|reply| may_fail > 0 && !reply.nodes_with_unusable_replicas().is_empty()) {
         tolerance.push_str(", but only when all nodes are healthy again");
@@ -174,8 +177,14 @@ mod tests {
 
     #[test]
     fn change_says_what_moves_and_how_many_nodes_may_fail() {
-        assert!(changed_message(3, 1, Some(&five_nodes(3, 16))).ends_with("progress. Afterwards 1 node may fail."));
-        assert!(changed_message(5, 2, Some(&five_nodes(5, 0))).ends_with("has to move, and 2 nodes may fail."));
+        assert!(
+            changed_message(3, 1, Some(&five_nodes(3, 16)))
+                .ends_with("Afterwards the cluster can survive the loss of 1 node.")
+        );
+        assert!(
+            changed_message(5, 2, Some(&five_nodes(5, 0)))
+                .ends_with("move, and the cluster can survive the loss of 2 nodes.")
+        );
         assert!(changed_message(3, 1, None).contains("in the background"));
     }
 }

@@ -75,7 +75,7 @@ fn removal_waits_only_for_limited_replicas_on_a_reachable_node() {
         replicas_to_move(&reply, &reply.nodes[1])
     };
     assert_eq!([count(3, Some(40)), count(0, Some(40)), count(3, Some(9_000))], [16, 0, 0]);
-    assert!(removed_message(5, 4, true).contains("stop no other node"));
+    assert!(removed_message(5, 4, true).ends_with("Stop no other node until `wkctl nodes` says \"One node may fail\""));
 }
 
 #[test]

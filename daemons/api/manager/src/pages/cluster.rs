@@ -131,6 +131,17 @@ impl ClusterPage<'_> {
         describe_replication(self.ctx.t, self.nodes)
     }
 
+    /// Says whether a node may be stopped. `None`: the text below the heading does.
+    fn tolerance_note(&self) -> Option<String> {
+        let note = node_problems::describe_tolerance(self.ctx.t, self.nodes);
+        if self.nodes.summary.is_empty() || self.lead.contains(&note) { None } else { Some(note) }
+    }
+
+    fn drain_warning(&self, row: &NodeRow<'_>) -> Option<String> {
+        let remedy = self.ctx.t.reason(self.nodes.remedy.as_ref()?);
+        row.node.needed_for_quorum.then(|| self.ctx.t.drain_quorum_warning(remedy))
+    }
+
     fn can_drain(&self) -> bool {
         self.node_rows.len() > 1 && self.ctx.can_change(RESOURCE_NODE)
     }
@@ -347,11 +358,7 @@ mod tests {
         let (title, lead, severity) = heading(5_000, &healthy);
         assert_eq!(
             (&*title, &*lead, severity),
-            (
-                "All replicas are in sync on 3 nodes",
-                "Messaging continues, and can tolerate one node failure.",
-                Severity::Normal
-            )
+            ("All replicas are in sync on 3 nodes", "Messaging continues. One node may fail.", Severity::Normal)
         );
         assert_eq!(heading(5_000, &joining).0, "A replica is behind on node 2");
         assert_eq!(heading(10, &healthy).0, "A replica is behind on node 3");

@@ -25,12 +25,12 @@ texts! {
     storage_stopped(cause) = "Messages cannot be stored: {cause}.", "目前无法存储任何数据：{cause}。";
     no_node_may_fail = "Messaging continues, but stops if one more node fails.",
         "消息照常收发；若再有一个节点故障就会中断。";
-    one_node_may_fail = "Messaging continues, and can tolerate one node failure.",
-        "消息照常收发，还可承受一个节点故障。";
+    one_node_may_fail = "Messaging continues. One node may fail.", "消息照常收发，还可承受一个节点故障。";
+    tolerance_with_remedy(tolerance, remedy) = "{tolerance} {remedy}", "{tolerance}{remedy}";
     run_wkctl_why(process, host) = "For details, run wkctl why {process} on {host}.",
         "可在 {host} 上运行 wkctl why {process} 了解详情。";
     unreachable_cause(tolerance, cause) = "{tolerance} The node {cause}.", "{tolerance}该节点{cause}。";
-    nodes_may_fail(count) = "Messaging continues, and can tolerate {count} node failures.",
+    nodes_may_fail(count) = "Messaging continues. {count} nodes may fail.",
         "消息照常收发，还可承受 {count} 个节点故障。";
 }
 
@@ -47,14 +47,18 @@ pub(crate) struct NodeProblem {
     pub text: String,
 }
 
-/// Says how many nodes may fail before messages stop.
+/// Says how many nodes may fail before messages stop, or what to do until one may.
 pub(crate) fn describe_tolerance(t: Lang, reply: &NodesReply) -> String {
-    match reply.may_fail {
+    let tolerance = match reply.may_fail {
         _ if !reply.write_blocker.is_empty() => t.storage_stopped(describe_blocker(t, reply)),
         _ if !reply.outages.is_empty() => t.some_shards_stopped().into(),
         0 => t.no_node_may_fail().into(),
         1 => t.one_node_may_fail().into(),
         count => t.nodes_may_fail(count),
+    };
+    match &reply.remedy {
+        Some(remedy) => t.tolerance_with_remedy(tolerance, t.reason(remedy)),
+        None => tolerance,
     }
 }
 
@@ -153,6 +157,14 @@ mod tests {
         assert_eq!(problems[1].text, "Messaging continues only in the shards that work.");
         assert_eq!(list_problems(Lang::Chinese, &reply)[0].title, "16 个分片中有 3 个无法存储消息");
         assert!(list_problems(Lang::Chinese, &reply)[0].text.ends_with("分片 2：节点 3 的磁盘过慢。"));
+    }
+
+    #[test]
+    fn tolerance_names_the_remedy_in_both_languages() {
+        let remedy = reasons::stop_no_node(reasons::remedy_start_or_remove("start node 4, or remove it", "4"));
+        let reply = NodesReply { remedy: Some(remedy), ..NodesReply::default() };
+        assert!(describe_tolerance(Lang::English, &reply).ends_with(". Stop no node yet: start node 4, or remove it."));
+        assert!(describe_tolerance(Lang::Chinese, &reply).contains("暂勿停止任何节点：请启动节点 4"));
     }
 
     #[test]

@@ -131,7 +131,7 @@ fn lists_all_problems_unless_node_is_unreachable() {
     assert_eq!(node_problems(&named, &Findings::default())[0].process, "gateway@0");
     let problem_texts = |node: &NodeState, links: &[&str]| -> Vec<String> {
         let links = links.iter().map(|reason| (*reason).into()).collect();
-        let findings = Findings { sender: 1, links, delays: Vec::new(), others: vec!["its clock is wrong".into()] };
+        let findings = Findings { sender: 1, links, others: vec!["its clock is wrong".into()], ..Findings::default() };
         node_problems(node, &findings).into_iter().map(|problem| problem.text).collect()
     };
     assert_eq!(
@@ -169,4 +169,74 @@ fn zone_may_fail_only_if_every_group_keeps_a_reliable_majority() {
     assert!(blocker(["a", "b", "c", "a"], 4, &[2, 3, 4]).starts_with("Zones b and c may not fail"));
     assert!(blocker(["a", "b", "b", "a"], 0, &[2, 3, 4]).ends_with("needs three."));
     assert!(blocker(["a", "b", "c", ""], 0, &[2, 3, 4]).ends_with("set cluster.zone on node 4."));
+}
+
+fn remedy(nodes: Vec<NodeState>, voter_sets: &[Vec<u32>]) -> String {
+    assess(nodes, voter_sets, &[]).remedy.unwrap_or_default().text
+}
+
+#[test]
+fn remedy_for_dead_voters_depends_on_the_nodes_that_are_left() {
+    let rebuilt = [vec![1, 2, 3, 4, 5], vec![1, 2, 3]];
+    assert_eq!(remedy(vec![node(1), node(2), node(3), node(4), unreachable(5)], &rebuilt), "");
+    assert_eq!(
+        remedy(vec![node(1), node(2), node(3), unreachable(4), unreachable(5)], &rebuilt),
+        "Stop no node yet: start nodes 4 and 5, or remove them with `wkctl nodes remove 4` and `wkctl nodes remove 5`."
+    );
+    assert_eq!(
+        remedy(vec![node(1), node(2), unreachable(3)], &[vec![1, 2, 3]]),
+        "Stop no node yet: start node 3, or remove it with `wkctl nodes remove 3` and add a new node."
+    );
+    assert_eq!(
+        remedy(vec![node(1), unreachable(2), unreachable(3)], &[vec![1, 2, 3]]),
+        "Stop no node yet: start nodes 2 and 3, or see \"Lost quorum\" in docs/operate/recovery.md."
+    );
+}
+
+#[test]
+fn remedy_names_what_to_wait_for() {
+    let moves = "Stop no node yet: wait until the replicas and votes have moved.";
+    let replaced = NodeState { replacement: Some(reasons::replacement_running().into()), ..unreachable(5) };
+    let nodes = vec![node(1), node(2), node(3), node(4), replaced];
+    assert_eq!(remedy(nodes, &[vec![1, 2, 3, 4, 5], vec![1, 2, 5]]), moves);
+    assert_eq!(remedy((1..=4).map(node).collect(), &[vec![1, 2, 3], vec![1, 2, 5]]), moves, "node 5 was removed");
+
+    let sync = "Stop no node yet: wait until the replicas on node 3 are in sync.";
+    let joining = NodeState { has_all_replicas: false, ..node(3) };
+    assert_eq!(remedy(vec![node(1), node(2), joining], &[vec![1]]), sync);
+    let outdated = NodeState { lost_entries: "has an old disk".into(), ..node(3) };
+    assert_eq!(remedy(vec![node(1), node(2), outdated], &[vec![1, 2, 3]]), sync);
+
+    let stopped = assess((1..=3).map(node).collect(), &[vec![1, 2, 3]], &[outage(OutageCause::NoCommits, &[2])]);
+    assert_eq!(stopped.remedy.unwrap(), "Stop no node yet: wait until all shards store messages again.");
+}
+
+#[test]
+fn remedy_names_a_faulty_node_or_too_few_nodes() {
+    assert_eq!(
+        remedy(vec![node(1), node(2), NodeState { slow_disk: true, ..node(3) }], &[vec![1, 2, 3]]),
+        "Stop no node yet: solve the problem of node 3, or wait until it has ended."
+    );
+    assert_eq!(remedy(vec![node(1), node(2)], &[vec![1]]), "Stop no node yet: a failover needs three nodes.");
+}
+
+#[test]
+fn past_loss_of_messages_does_not_forbid_a_stop() {
+    let loss = reasons::messages_lost("noon");
+    let coded = wk_proto::reason::v1::NodeReasons { lost_entries: Some(loss.clone()), ..Default::default() };
+    let recovered = NodeState { lost_entries: loss.text, reasons: Some(coded.into()), ..node(3) };
+    assert_eq!(assess_cluster(vec![node(1), node(2), recovered], 3).summary, "Messages are stored. One node may fail.");
+}
+
+#[test]
+fn quorum_needs_only_the_voters_whose_stop_would_end_it() {
+    let needed = |nodes: Vec<NodeState>, voter_count| -> Vec<u32> {
+        let nodes = assess_cluster(nodes, voter_count).nodes;
+        nodes.iter().filter(|node| node.needed_for_quorum).map(|node| node.id).collect()
+    };
+    assert_eq!(needed(vec![node(1), node(2), node(3)], 3), [0; 0]);
+    assert_eq!(needed(vec![node(1), node(2), unreachable(3), node(4)], 3), [1, 2]);
+    assert_eq!(needed(vec![node(1), node(2), NodeState { slow_disk: true, ..node(3) }], 3), [1, 2]);
+    assert_eq!(needed(vec![node(1), unreachable(2), unreachable(3)], 3), [0; 0], "the quorum is lost already");
+    assert_eq!(needed(vec![node(1), node(2)], 1), [1]);
 }

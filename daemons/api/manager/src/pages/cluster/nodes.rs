@@ -50,6 +50,8 @@ texts! {
         "其分片将迁移到其他节点，恢复之前不再分配工作。副本会保留，客户端保持连接。";
     drain_serving_help = "Another node becomes the serving node, so this page pauses for a moment.",
         "另一个节点将成为服务节点，因此本页面会短暂停顿。";
+    drain_quorum_warning(remedy) = "The quorum needs this node: while it is stopped, messages may not be stored. {remedy}",
+        "多数派依赖此节点：停止后可能无法存储消息。{remedy}";
     resume_button = "Resume", "恢复";
     action_requested = "Requested.", "已提交请求。";
     flash_draining(node) = "Node {node} is being drained.", "正在排空节点 {node}。";

@@ -59,15 +59,12 @@ pub(super) struct Replication {
     pub(super) health: Health,
     pub(super) nodes: Vec<Node>,
     pub(super) logs: Vec<RaftLog>,
-    /// Number of nodes that may still fail before a log cannot be written.
-    pub(super) tolerated_failures: usize,
 }
 
 impl Replication {
     pub(super) fn from_status(reply: &pb::StatusReply) -> Self {
         let mut nodes = BTreeMap::from([(reply.node_id, Node { id: reply.node_id, ..Node::default() })]);
         let mut logs = Vec::new();
-        let mut tolerated_failures = usize::MAX;
         // A replica of messages that is just arriving or leaving is open, but may know no leader.
         let is_kept = |group: &pb::Group| {
             group.kind != "channel" || group.replicas.iter().any(|replica| replica.node == reply.node_id)
@@ -83,10 +80,6 @@ impl Replication {
                 node.lag = node.lag.max(replica_lag);
                 (health, lag) = (health.max(state), lag.max(replica_lag));
             }
-            let voters = replicas.iter().filter(|replica| replica.is_voter);
-            let voter_count = voters.clone().count();
-            let reachable = voters.filter(|replica| replica_health(group, replica) != Health::Unreachable).count();
-            tolerated_failures = tolerated_failures.min(reachable.saturating_sub(voter_count / 2 + 1));
             if group.leader == 0 {
                 health = Health::Leaderless;
             }
@@ -99,12 +92,7 @@ impl Replication {
             logs.push(RaftLog { kind, leader: group.leader, health, nodes, entries: group.last_log, lag });
         }
         let health = logs.iter().map(|log| log.health).max().unwrap_or(Health::Leaderless);
-        Self {
-            health,
-            nodes: nodes.into_values().collect(),
-            logs,
-            tolerated_failures: if tolerated_failures == usize::MAX { 0 } else { tolerated_failures },
-        }
+        Self { health, nodes: nodes.into_values().collect(), logs }
     }
 
     pub(super) fn is_single_node(&self) -> bool {
@@ -153,7 +141,6 @@ pub(super) mod tests {
         let replication = Replication::from_status(&reply);
         assert!(replication.is_single_node(), "{replication:?}");
         assert!(replication.health == Health::InSync, "{replication:?}");
-        assert_eq!(replication.tolerated_failures, 0, "{replication:?}");
         assert_eq!(replication.nodes, [Node { id: 7, ..Node::default() }]);
     }
 
@@ -161,15 +148,12 @@ pub(super) mod tests {
     fn worst_replica_determines_health() {
         let replication = |entries, silent_ms| Replication::from_status(&three_nodes(entries, silent_ms));
         let in_sync = replication(4_800, 100);
-        assert_eq!((in_sync.health, in_sync.tolerated_failures, in_sync.logs.len()), (Health::InSync, 1, 3));
+        assert_eq!((in_sync.health, in_sync.logs.len()), (Health::InSync, 3));
         assert_eq!(in_sync.logs.iter().map(|log| log.leader).collect::<Vec<_>>(), [1, 1, 2]);
         let behind = replication(100, 100);
-        assert_eq!((behind.health, behind.nodes[2].lag, behind.tolerated_failures), (Health::Behind, 4_900, 1));
+        assert_eq!((behind.health, behind.nodes[2].lag), (Health::Behind, 4_900));
         let unreachable = replication(100, 90_000);
-        assert_eq!(
-            (unreachable.health, unreachable.tolerated_failures, unreachable.count_logs(Health::Unreachable)),
-            (Health::Unreachable, 0, 3)
-        );
+        assert_eq!((unreachable.health, unreachable.count_logs(Health::Unreachable)), (Health::Unreachable, 3));
     }
 
     #[test]

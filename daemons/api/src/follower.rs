@@ -17,7 +17,7 @@ use wk_lifecycle::{Context, Exit, Failure, OrExit};
 use wk_os::clock::until_next_tick;
 
 use crate::http::auth::AuthConfig;
-use crate::http::outage::with_outage_page;
+use crate::http::outage::{watch_local_table, with_outage_page};
 use crate::http::readiness::{Phase, RequestGate};
 use crate::http::routes::follower::{FollowerState, router};
 use crate::http::routes::local::LocalRoutes;
@@ -53,6 +53,7 @@ impl Follower {
             config: Arc::clone(context.config()),
             runtime_dir: Arc::new(context.runtime_dir().to_owned()),
             table: table.clone(),
+            local_table: watch_local_table(context),
             instance: context.instance(),
             metrics: metrics.clone(),
             registry: context.metrics().clone(),

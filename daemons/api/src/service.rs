@@ -99,8 +99,8 @@ async fn stand_by_and_work(context: Context, metrics: ApiMetrics, early_probes: 
     }
 }
 
-/// Alerts operators when this node loses contact with the other nodes, and when contact is restored. It runs on every
-/// node, serving or not.
+/// Alerts operators while this node reaches no majority, or its own cluster daemon does not answer. It runs on every
+/// node, also during its start.
 fn spawn_isolation_alerts(context: &Context, metrics: &ApiMetrics) {
     if !context.config().cluster.is_multi_node() {
         return;

@@ -64,7 +64,7 @@ pub async fn run(context: Context, config_file: Option<PathBuf>) -> Result<(), F
     // Cancel-safe: in both cases the process ends.
     tokio::select! {
         biased;
-        node = wait_for_removal(&config) => Err(restart_as_new_node(&config, node)),
+        node = wait_for_removal(&config), if config.peers.auto_id => Err(restart_as_new_node(&config, node)),
         result = Box::pin(open_and_serve(&context, &config)) => result,
     }
 }
@@ -94,7 +94,7 @@ async fn open_and_serve(context: &Context, config: &Config) -> Result<(), Failur
     let repair = engine.wait_for_repair();
     // Cancel-safe: in all cases the process ends.
     tokio::select! {
-        result = Box::pin(serve(context, config, engine, &metrics, &wait_status)) => result,
+        result = Box::pin(serve(context, config, engine, &metrics)) => result,
         reason = diverged => Err(Failure::new(Exit::Temporary, reason)),
         permitted = repair => permitted.or_exit(Exit::Failed).and(Err(Failure::new(
             Exit::Temporary,
@@ -136,13 +136,7 @@ async fn discard_diverged_replicas(groups: Groups) -> String {
 }
 
 /// Serves the other daemons until this one has drained.
-async fn serve(
-    context: &Context,
-    config: &Config,
-    engine: Arc<Engine>,
-    metrics: &Metrics,
-    wait_status: &progress::WaitStatus,
-) -> Result<(), Failure> {
+async fn serve(context: &Context, config: &Config, engine: Arc<Engine>, metrics: &Metrics) -> Result<(), Failure> {
     register_liveness_probe(context, &engine);
     let writes_in_flight = metrics.writes_in_flight().clone();
     let weak_engine = Arc::downgrade(&engine);
@@ -164,11 +158,9 @@ async fn serve(
         reconciler.links().processes().set_table(wk_proto::node::v1::Table::default());
     }
     engine.connect_processes(context.runtime_dir().to_owned());
-    node_lease::maintain_lease_file(context, engine.failover(), metrics.cluster.lease_expiries.clone(), |reason| {
-        wait_status.set_reason(reason)
-    })
-    .await
-    .or_exit(Exit::Failed)?;
+    node_lease::maintain_lease_file(context, engine.failover(), metrics.cluster.lease_expiries.clone())
+        .await
+        .or_exit(Exit::Failed)?;
     if let Some(failover) = engine.failover().cloned() {
         context
             .tasks()

@@ -289,7 +289,8 @@ async fn lost_replica_is_replaced_by_new_node() -> anyhow::Result<()> {
     ensure!(!unknown.status.success() && String::from_utf8_lossy(&unknown.stderr).contains("there is no node 1002"));
     send(&first, "dHdv").await?;
 
-    let second = Node::start(&node_options(1003, next_port()?, &format!("{join_config}connIdleTime: 5m\n"))).await?;
+    let mut second =
+        Node::start(&node_options(1003, next_port()?, &format!("{join_config}connIdleTime: 5m\n"))).await?;
     wait_in_sync(&|| second.log_tail(), [1001, 1003]).await?;
     let wait_settings_diff = async |keys: Value| {
         let polling = POLL.until_true("settings that differ", async || {
@@ -307,7 +308,42 @@ async fn lost_replica_is_replaced_by_new_node() -> anyhow::Result<()> {
     // The second of two members does not vote, so it gets no shards.
     wait_spread(&first, &[1001], SHARD_COUNT).await?;
     ensure!(first.api().await?.history("ann", "g", 2).await?.len() == 2);
+
+    // The node is killed while only its log has the removal.
+    first.wkctl_ok(&["nodes", "remove", "1003"]).await?;
+    wait_removal_shown(&second).await?;
+    second.kill_all().await?;
+    second.respawn()?;
+    if second.wait_started().await? {
+        return wait_removal_shown(&second).await;
+    }
+    ensure!(second.wait_exit().await? == Some(78), "{}", second.log_tail());
+    ensure!(std::fs::read_to_string(second.dir().join("supervisor.out"))?.contains("it was removed"));
     Ok(())
+}
+
+async fn wait_removal_shown(node: &Node) -> anyhow::Result<()> {
+    POLL.until_true("the removal", async || Ok(node.wkctl_ok(&["nodes"]).await?.contains("was removed"))).await
+}
+
+/// Checks that the status, `drain` and `stop` of a node name the dead voters 1001 and 1004.
+async fn check_stop_is_discouraged(node: &Node, id: &str) -> anyhow::Result<()> {
+    let remedy = "Stop no node yet: start nodes 1001 and 1004, or remove them with `wkctl nodes remove 1001`";
+    for command in ["nodes", "status"] {
+        POLL.until_true(remedy, async || Ok(node.wkctl_ok(&[command]).await?.contains(remedy))).await?;
+    }
+    for command in [&["stop", "--dry-run"][..], &["nodes", "drain", id]] {
+        let check = async || {
+            let output = node.wkctl(command).await?;
+            let warning = String::from_utf8_lossy(&output.stderr);
+            ensure!(output.status.success(), "{output:?}");
+            ensure!(warning.contains(&format!("warning: the quorum needs node {id}")), "{output:?}");
+            ensure!(warning.contains(remedy), "{output:?}");
+            Ok(())
+        };
+        POLL.retry(check).await?;
+    }
+    node.wkctl_ok(&["nodes", "resume", id]).await.map(drop)
 }
 
 /// The fourth and the fifth node get shards too. Two of five nodes may die at once, even the one that serves. An
@@ -355,7 +391,8 @@ async fn cluster_grows_to_five_and_shrinks_to_three() -> anyhow::Result<()> {
         .with_context(|| second.log_tail())?;
     send_during_failover(&second, "dHJl").await?;
     wait_spread(successor, &[1002, 1003, 1005], SHARD_COUNT).await.with_context(|| successor.log_tail())?;
-    let live_id = if is_serving(&fifth, 1005) { "1002" } else { "1005" };
+    let (live, live_id) = if is_serving(&fifth, 1005) { (&second, "1002") } else { (&fifth, "1005") };
+    check_stop_is_discouraged(live, live_id).await?;
     let refused = successor.wkctl(&["nodes", "remove", live_id]).await?;
     let output = String::from_utf8_lossy(&refused.stderr).into_owned();
     ensure!(!refused.status.success() && output.contains("remove it first with `wkctl nodes remove 100"), "{output}");
@@ -363,6 +400,10 @@ async fn cluster_grows_to_five_and_shrinks_to_three() -> anyhow::Result<()> {
         successor.wkctl_ok(&["nodes", "remove", lost]).await?;
     }
     wait_in_sync(successor, &[1002, 1003, 1005]).await?;
+    POLL.until_true("a spare node", async || Ok(live.wkctl_ok(&["nodes"]).await?.contains("One node may fail")))
+        .await?;
+    let plan = live.wkctl(&["stop", "--dry-run"]).await?;
+    ensure!(!String::from_utf8_lossy(&plan.stderr).contains("quorum"), "{plan:?}");
     send(&fifth, "Zm91cg==").await?;
     for text in ["one", "two", "tre", "four"] {
         wait_message(&mut bob, text).await.with_context(|| third.log_tail())?;

@@ -10,11 +10,15 @@ use wk_business::metrics::ApiMetrics;
 use wk_business::node::owners::Owners;
 use wk_lifecycle::Context;
 use wk_manager::pages::outage::OutageFallback;
-use wk_rpc::table::{NODE_SOCKET, watch};
+use wk_rpc::table::{NODE_SOCKET, NodeTableWatch, watch};
 
-/// Reaches the daemons of this node. After a start without a quorum, the table of the whole cluster stays empty.
+/// Lists the daemons of this node. After a start without a quorum, the table of the whole cluster stays empty.
+pub(crate) fn watch_local_table(context: &Context) -> NodeTableWatch {
+    watch(context.runtime_dir().join(NODE_SOCKET), "manager", 0)
+}
+
 pub(crate) fn local_owners(context: &Context, metrics: &ApiMetrics) -> Owners {
-    Owners::new(watch(context.runtime_dir().join(NODE_SOCKET), "manager", 0), metrics.owner_retries.clone())
+    Owners::new(watch_local_table(context), metrics.owner_retries.clone())
 }
 
 pub(crate) fn with_outage_page(router: Router, context: &Context, metrics: &ApiMetrics) -> Router {

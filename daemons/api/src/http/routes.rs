@@ -19,6 +19,7 @@ pub mod local;
 mod locks;
 mod manager;
 mod message;
+pub(crate) mod node_metrics;
 mod nodes;
 mod plugins;
 pub(crate) mod policy;

@@ -143,6 +143,7 @@ impl Follower {
             auth,
             config: Arc::default(),
             runtime_dir,
+            local_table: table.clone(),
             table,
             instance,
             metrics: metrics.clone(),

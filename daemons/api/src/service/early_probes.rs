@@ -1,6 +1,6 @@
 //! Answers the probes while the process starts, also while the node waits for other nodes or for its disk. Other
-//! requests wait for the real routes, as they would in the queue of the listener. In a cluster, a long start gives
-//! browsers the page about an outage.
+//! requests wait for the real routes, as they would in the queue of the listener. In a cluster, `/metrics` is
+//! answered too, and a long start gives browsers the page about an outage.
 //!
 //! An accepted connection is lost if the start fails, while one in the queue waits for the next process. So the ports
 //! of backends and clients accept early only if the node as a whole does not serve.
@@ -29,7 +29,8 @@ use wk_types::Daemon;
 
 use super::port::RunningPort;
 use crate::http::auth::PROBE_PATHS;
-use crate::http::outage::with_outage_page;
+use crate::http::outage::{watch_local_table, with_outage_page};
+use crate::http::routes::node_metrics::{METRICS_PATH, NodeMetrics};
 use crate::http::routes::starting_router;
 use crate::limits::{EARLY_ACCEPT_DELAY, PROXY_TIMEOUT};
 use crate::proxy::Port;
@@ -79,8 +80,11 @@ impl EarlyPort {
         let Some(listener) = context.dup_listener(port.name()).or_exit(Exit::Temporary)? else { return Ok(None) };
         let config = context.config();
         let (routes, routes_rx) = watch::channel(None);
-        let probes = starting_router(port);
+        let mut probes = starting_router(port);
         let has_outage_page = port == Port::Manager && config.cluster.is_multi_node();
+        if has_outage_page {
+            probes = probes.route(METRICS_PATH, node_metrics(context, metrics).into_route());
+        }
         let page_deadline = has_outage_page.then(|| Instant::now() + PROXY_TIMEOUT);
         let mut router =
             Router::new().fallback(move |request| dispatch(probes.clone(), routes_rx.clone(), page_deadline, request));
@@ -101,6 +105,16 @@ impl EarlyPort {
     }
 }
 
+fn node_metrics(context: &Context, metrics: &ApiMetrics) -> NodeMetrics {
+    NodeMetrics {
+        local_table: watch_local_table(context),
+        runtime_dir: Arc::new(context.runtime_dir().to_owned()),
+        instance: context.instance(),
+        metrics: metrics.clone(),
+        registry: context.metrics().clone(),
+    }
+}
+
 /// Completes when the port may accept connections without its real routes. Cancel-safe.
 async fn wait_until_early_accept(port: Port, context: Context) {
     if port == Port::Manager {
@@ -118,8 +132,8 @@ async fn wait_until_early_accept(port: Port, context: Context) {
     outage.run_until_cancelled(Box::pin(follow_local_table(&socket, &context.instance().to_string(), on_table))).await;
 }
 
-/// Whether the node serves, apart from this process. Its cluster daemon is not ready while it waits for other nodes or
-/// for the disk.
+/// Whether the node serves, apart from this process. Its cluster daemon is not ready while it waits to join, beside
+/// another cluster, or for the disk.
 fn is_node_serving(table: &Table) -> bool {
     let is_up = |state| matches!(state, RowState::Ready | RowState::Degraded | RowState::Suspect);
     table.accepts_clients && table.instances().any(|row| row.name.daemon == Daemon::Cluster && is_up(row.state))
@@ -143,7 +157,9 @@ async fn dispatch(
     {
         return (Extension(Unanswered), ApiError::Unavailable("the node starts")).into_response();
     }
-    let is_early_probe = routes_rx.borrow().is_none() && PROBE_PATHS.contains(&request.uri().path());
+    let path = request.uri().path();
+    let is_probe = PROBE_PATHS.contains(&path) || (page_deadline.is_some() && path == METRICS_PATH);
+    let is_early_probe = routes_rx.borrow().is_none() && is_probe;
     let router = match is_early_probe {
         true => Some(probes),
         false => routes_rx.wait_for(Option::is_some).await.ok().and_then(|routes| routes.clone()),

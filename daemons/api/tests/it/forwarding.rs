@@ -46,6 +46,7 @@ impl Follower {
             auth: wk_api::http::auth::AuthConfig { token, allowed_origins: [].into() },
             config: Arc::default(),
             runtime_dir,
+            local_table: table.clone(),
             table,
             instance,
             metrics,

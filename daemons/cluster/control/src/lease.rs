@@ -54,6 +54,7 @@ pub fn renewal(seen: &Observation, proof: ServingProof, raft_voters: &[NodeId], 
     let cpu_allowance = seen.cpu_allowance(*local_id);
     match members.serving_node().filter(|id| id != local_id) {
         _ if members.is_down(*local_id) || members.is_removed(*local_id) => Renewal::Revoke(ExpiryCause::Down),
+        None if proof == ServingProof::None && !has_majority => Renewal::Revoke(ExpiryCause::NoMajority),
         None if proof == ServingProof::None => Renewal::Unconfirmed,
         None if members.voters().len() <= 1 => Renewal::Unlimited,
         None if proof == ServingProof::Current || is_up_to_date(seen, raft_voters, applied_index) => {
@@ -157,6 +158,15 @@ mod tests {
         assert_eq!(with_silences(3, 60), Renewal::Unconfirmed);
         assert_eq!(with_silences(6, 60), Renewal::Revoke(ExpiryCause::NoMajority));
         assert_eq!(renewal(&Observation::for_test(), ServingProof::None, &VOTERS, SECOND), Renewal::Unconfirmed);
+    }
+
+    #[test]
+    fn serving_node_that_starts_without_a_majority_loses_its_lease() {
+        let mut seen = Observation::for_test();
+        seen.peer_mut(2).silence = None;
+        seen.peer_mut(3).silence = None;
+        assert_eq!(renewal(&seen, ServingProof::None, &VOTERS, SECOND), Renewal::Unconfirmed);
+        assert_eq!(renewal(&seen, ServingProof::None, &VOTERS, 6 * SECOND), Renewal::Revoke(ExpiryCause::NoMajority));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep, timeout};
 use wk_cluster_control::Observation;
 use wk_cluster_control::lease::{ExpiryCause, ExpiryDetector, Renewal, ServingProof, is_gateway_served, renewal};
 use wk_cluster_control::limits::{NO_SERVING_NODE_GRACE_LEASES, RESTART_GRACE};
-use wk_cluster_peer::limits::{PEER_STATE_INTERVAL, UNREACHABLE_AFTER, WAIT_REPORT_INTERVAL};
+use wk_cluster_peer::limits::{PEER_STATE_INTERVAL, UNREACHABLE_AFTER};
 use wk_cluster_state::cluster::members::removed_message;
 use wk_lifecycle::{Context, NodeLease};
 use wk_os::clock::{millis, monotonic_ms, until_next_tick};
@@ -16,7 +16,7 @@ use wk_types::Incarnation;
 
 use super::Failover;
 use super::catch_up::CatchUp;
-use super::reconciler::explain_no_quorum;
+use super::reconciler::Reconciler;
 use crate::components::NODE_RAFT_COMPONENT;
 
 /// Writes the file for the other daemons.
@@ -32,8 +32,8 @@ struct LeaseWriter {
     expiry_counters: CounterVec,
 }
 
-/// Writes the file for the other daemons, and keeps it up to date in the background. Returns when it is known which
-/// node serves. Until then `on_waiting` is called with the reason.
+/// Writes the file for the other daemons, and keeps it up to date in the background. Never waits for other nodes. A
+/// node that needs no other one returns only when it can store.
 ///
 /// # Errors
 /// The file could not be written.
@@ -41,12 +41,11 @@ pub async fn maintain_lease_file(
     context: &Context,
     failover: Option<&Failover>,
     expiry_counters: CounterVec,
-    on_waiting: impl Fn(String),
 ) -> io::Result<()> {
     let Some(failover) = failover.cloned() else { return NodeLease::write(None, context.runtime_dir()) };
     // The previous cluster daemon may have written a deadline until which clients stay connected. Keep this deadline,
     // even while no other node is reachable. Cap it, because it may come from the monotonic clock of an earlier boot.
-    let previous = NodeLease::read(context.runtime_dir()).unwrap_or_default();
+    let previous = NodeLease::read(context.runtime_dir()).unwrap_or_else(|| failover.reconciler().node_lease());
     let expires_at_ms = previous
         .expires_at_ms
         .min(monotonic_ms_after(failover.reconciler().links().raft_lease() * NO_SERVING_NODE_GRACE_LEASES));
@@ -62,17 +61,16 @@ pub async fn maintain_lease_file(
         expiry_counters,
     };
     let stop = context.shutdown_token();
-    let mut next_report = Instant::now();
-    while let Err(reason) = writer.renew().await? {
-        if Instant::now() >= next_report {
-            on_waiting(format!("waits for other nodes: it {reason}"));
-            next_report = Instant::now() + WAIT_REPORT_INTERVAL;
+    while writer.renew().await? == Renewal::Unconfirmed {
+        if !is_sole_voter(writer.failover.reconciler()) {
+            // Without a file, the other daemons would work as on a single node.
+            writer.write(&NodeLease { expires_at_ms, is_catching_up: true, ..previous })?;
+            break;
         }
         if stop.run_until_cancelled(sleep(PEER_STATE_INTERVAL)).await.is_none() {
             return Ok(());
         }
     }
-    on_waiting(String::new());
     let mut members_rx = writer.failover.reconciler().subscribe_members();
     context.tasks().spawn(stop.run_until_cancelled_owned(async move {
         loop {
@@ -103,6 +101,11 @@ pub async fn announce_stop(context: &Context, failover: &Failover, node_is_stopp
         }
     }
     failover.announce_stop().await;
+}
+
+fn is_sole_voter(reconciler: &Reconciler) -> bool {
+    let local = reconciler.local();
+    local.shards.groups().list().iter().all(|group| group.voters().iter().all(|id| *id == local.node))
 }
 
 fn monotonic_ms_after(duration: std::time::Duration) -> u64 {
@@ -142,8 +145,8 @@ impl LeaseWriter {
         result
     }
 
-    /// Writes the file when something has changed. The inner error explains why this node should serve but cannot yet.
-    async fn renew(&mut self) -> io::Result<Result<(), String>> {
+    /// Writes the file when something has changed.
+    async fn renew(&mut self) -> io::Result<Renewal> {
         let reconciler = self.failover.reconciler().clone();
         let local_id = reconciler.links().node();
         let serving_term = reconciler.local().cluster_state.members().serving_term();
@@ -166,9 +169,7 @@ impl LeaseWriter {
             Renewal::Unlimited => u64::MAX,
             Renewal::Keep => self.last_written.expires_at_ms,
             Renewal::Revoke(_) => 0,
-            Renewal::Unconfirmed => {
-                return Ok(Err(explain_no_quorum(&seen.members, local_id, |id| reconciler.links().peer_status(id))));
-            }
+            Renewal::Unconfirmed => return Ok(renewal),
         };
         let can_deliver = lease.can_deliver || (proof != ServingProof::None && !lease.is_distributed);
         let lease = NodeLease { expires_at_ms, can_deliver, ..lease };
@@ -180,6 +181,6 @@ impl LeaseWriter {
             }
             self.last_written = lease;
         }
-        Ok(Ok(()))
+        Ok(renewal)
     }
 }

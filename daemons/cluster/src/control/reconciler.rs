@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use wk_cluster_control::limits::MEMBER_CHANGE_TIMEOUT;
 use wk_cluster_control::{GroupState, Health, MembershipController, Observation, Peer};
 use wk_cluster_peer::limits::RECONCILE_INTERVAL;
-use wk_cluster_peer::{PeerAddress, PeerConfig, PeerHandler, PeerLinks, PeerStatus, ReportedMismatches};
+use wk_cluster_peer::{PeerAddress, PeerConfig, PeerHandler, PeerLinks, ReportedMismatches};
 use wk_cluster_state::cluster::members::{Member, Members};
 use wk_cluster_state::messages::command::encode_record_loss;
 use wk_cluster_state::messages::restore_gap::RestoreHistory;
@@ -60,23 +60,6 @@ pub struct Reconciler {
 pub fn peer_addresses(members: &Members, except: NodeId) -> Vec<PeerAddress> {
     let others = members.list().iter().filter(|member| member.id != except);
     others.map(|member| PeerAddress { node: member.id, address: member.address.to_string() }).collect()
-}
-
-/// Explains why the serving node cannot begin: it does not reach a majority of the voters.
-pub fn explain_no_quorum(members: &Members, local_id: NodeId, peer_status: impl Fn(NodeId) -> PeerStatus) -> String {
-    let voters = members.voters();
-    let others = voters.iter().filter(|id| **id != local_id).filter_map(|id| members.get(*id));
-    let mut details = String::new();
-    for member in others {
-        let error = peer_status(member.id).connect_error;
-        let state = if error.is_empty() { "is reached" } else { &error.text };
-        details += &format!(" node {} at {}: {state};", member.id, member.address);
-    }
-    format!(
-        "needs {} of the {} nodes that keep its data, itself included:{details}",
-        voters.len() / 2 + 1,
-        voters.len()
-    )
 }
 
 impl Reconciler {

@@ -7,11 +7,9 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
-use wk_cluster_peer::limits::WAIT_REPORT_INTERVAL;
 use wk_cluster_peer::{DataLock, Identity, PeerCalls, PeerLinks};
 use wk_cluster_state::cluster::{ClusterLayout, ClusterState, Members, NodeStateMachine};
 use wk_cluster_state::flush::blocking_flush;
@@ -53,6 +51,7 @@ mod databases;
 mod error;
 mod inspection;
 mod log_loss;
+mod snapshot_wait;
 mod storage;
 
 /// Steps of a start. The store opens first, then the node group, then slot and channel groups together. The service for
@@ -451,14 +450,7 @@ async fn open_node_group(
     }
     let group =
         open_group(&GroupContext { initial_members: Vec::new(), ..group_context.clone() }, NODE_GROUP, machine).await?;
-    // The leader adds a new node and sends it the state.
-    while timeout(WAIT_REPORT_INTERVAL, group_context.cluster_state.wait_for_member(config.node)).await.is_err() {
-        on_waiting(
-            "waits for a snapshot of the data from the serving node: run `wkctl nodes` on that node to see why it is \
-             delayed"
-                .to_owned(),
-        );
-    }
+    snapshot_wait::wait_for_membership(config, &group_context.cluster_state, on_waiting).await?;
     Ok(group)
 }
 

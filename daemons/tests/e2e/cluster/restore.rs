@@ -162,6 +162,10 @@ async fn old_machine_stops_a_restored_node_only_until_that_has_served() -> anyho
         ensure!(timeout(PROBE_TIMEOUT, port.get("/readyz")).await??.0 == 503, "{}", port.base_url());
         ensure!(timeout(PROBE_TIMEOUT, port.get("/healthz")).await??.0 == 200, "{}", port.base_url());
     }
+    let (_, metrics) = timeout(PROBE_TIMEOUT, restored.manager_api().await?.get("/metrics")).await??;
+    ensure!(metrics.contains("wk_supervisor_up 1"), "{metrics}");
+    let names_cause = |event: &Value| event["began"].to_string().contains("another cluster has answered");
+    sink.wait_events(ALERT_EVENT, |events| events.iter().any(names_cause)).await?;
     ensure!(!reports_split(&old).await?, "the old node does not list the restored one");
 
     // The old machine hangs. Three unanswered probes take longer than a start waits for a silent node.

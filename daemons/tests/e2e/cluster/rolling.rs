@@ -45,11 +45,11 @@ async fn probes_tell_waiting_from_whole_as_nodes_join() -> anyhow::Result<()> {
     check_waiting(&second).await?;
     ensure!(probe(&second, "/readyz?copy=half").await? == 400);
 
-    let mut first = Node::spawn(&node_options(1001, ports[0], &format!("  {TOKEN_CONFIG}\n")))?;
+    let first = Node::spawn(&node_options(1001, ports[0], &format!("  {TOKEN_CONFIG}\n")))?;
     wait_whole(&first).await?;
     let of_two = wait_whole(&second).await?;
     ensure!(of_two["votes"] == json!([1001]), "the second of two nodes is whole without a vote: {of_two}");
-    let mut third = joiner(2)?;
+    let third = joiner(2)?;
     let of_three = wait_whole(&third).await?;
     ensure!(of_three["votes"] == json!([1001, 1002, 1003]) && of_three["may_fail"] == 1, "{of_three}");
 
@@ -59,15 +59,7 @@ async fn probes_tell_waiting_from_whole_as_nodes_join() -> anyhow::Result<()> {
     ensure!(fourth.api().await?.get(WHOLE).await?.0 == 200);
     second.stop().await?;
     second.respawn()?;
-    wait_whole(&second).await?;
-
-    // The serving node waits for a majority when it starts alone.
-    drop(fourth);
-    for node in [&mut third, &mut second, &mut first] {
-        node.kill_all().await?;
-    }
-    first.respawn()?;
-    check_waiting(&first).await
+    wait_whole(&second).await.map(drop)
 }
 
 #[tokio::test]

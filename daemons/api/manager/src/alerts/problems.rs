@@ -5,13 +5,19 @@ use wk_proto::cluster::v1::NodesReply;
 use wk_proto::supervisor::v1::Snapshot;
 use wk_types::NodeId;
 
-use crate::lang::Lang;
+use crate::lang::{Lang, texts};
 use crate::problems::issues::{Issue, collect_issues};
 use crate::problems::key::ProblemKey;
 use crate::problems::root_cause;
 use crate::problems::root_cause::ProcessProblem;
 use crate::problems::shard_outages::describe_blocker;
 use crate::problems::state_cache::HealthSample;
+
+texts! {
+    alert_no_status = "Its cluster daemon does not answer. Run wkctl why cluster on that node.",
+        "其 cluster 进程没有应答。请在该节点上运行 wkctl why cluster。";
+    alert_start_waits(reason) = "It has not started yet: it {reason}", "该节点尚未完成启动：{reason}";
+}
 
 /// A problem that needs an operator. It contains no text that users have written.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,6 +115,18 @@ pub(super) fn quorum_loss(t: Lang, local_node: NodeId, reply: &NodesReply) -> Op
         href: "/web/".to_owned(),
         ..Problem::default()
     })
+}
+
+/// Returns the problem of a node whose cluster daemon does not answer. `wait_reason`: what its start waits for.
+pub(super) fn no_status(t: Lang, local_node: NodeId, wait_reason: Option<String>) -> Problem {
+    Problem {
+        key: ProblemKey::NodeBlocked.to_string(),
+        node: local_node.0,
+        title: t.node_blocked(local_node),
+        text: wait_reason.map_or_else(|| t.alert_no_status().to_owned(), |reason| t.alert_start_waits(reason)),
+        href: "/web/".to_owned(),
+        ..Problem::default()
+    }
 }
 
 #[cfg(test)]

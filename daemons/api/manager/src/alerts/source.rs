@@ -1,9 +1,10 @@
 //! Sources of the problems that alerts report.
 
 use wk_business::node::owners::Owners;
+use wk_rpc::table::startup_wait_reason;
 use wk_types::NodeId;
 
-use super::problems::{Problem, collect_problems, quorum_loss};
+use super::problems::{Problem, collect_problems, no_status, quorum_loss};
 use crate::lang::Lang;
 use crate::problems::state_cache::StateCache;
 
@@ -12,7 +13,7 @@ pub enum ProblemSource {
     /// This is the serving node, and it checks all nodes. Followers report nothing, so that each problem is reported
     /// once.
     Serving(StateCache),
-    /// This node has lost contact with the others, and checks only itself. No other node knows its state.
+    /// Any node checks whether it has lost contact with the others, because no other node knows its state then.
     Isolated(Owners, NodeId),
 }
 
@@ -44,11 +45,15 @@ impl ProblemSource {
                 // Until the cluster daemon has answered once, the problems of other nodes are unknown.
                 Some(CheckResult { problems, is_complete: status.is_some() && nodes.is_some() })
             }
-            Self::Isolated(owners, local_node) => {
-                let reply = owners.nodes().await.ok();
-                let problems = reply.iter().filter_map(|reply| quorum_loss(t, *local_node, reply)).collect();
-                Some(CheckResult { problems, is_complete: reply.is_some() })
-            }
+            Self::Isolated(owners, local_node) => Some(match owners.nodes().await {
+                Ok(reply) => {
+                    CheckResult { problems: Vec::from_iter(quorum_loss(t, *local_node, &reply)), is_complete: true }
+                }
+                Err(_) => {
+                    let wait_reason = startup_wait_reason(&owners.table()).await;
+                    CheckResult { problems: vec![no_status(t, *local_node, wait_reason)], is_complete: false }
+                }
+            }),
         }
     }
 }

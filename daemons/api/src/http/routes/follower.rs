@@ -14,13 +14,13 @@ use tokio::time::timeout;
 use wk_business::error::ApiError;
 use wk_business::limits::BODY_BYTES_MAX;
 use wk_business::metrics::ApiMetrics;
-use wk_business::node::diagnostics;
 use wk_lifecycle::NodeLease;
 use wk_rpc::NodeTableWatch;
 use wk_telemetry::Metrics;
 use wk_types::InstanceName;
 
 use super::addresses::{AddressSelector, RouteQuery};
+use super::node_metrics::{METRICS_PATH, NodeMetrics};
 use super::registry::policy_for;
 use super::system::{self, ReadyQuery};
 use super::{HandlerResult, Utf8Body, clients, layers, ok, parse_or_malformed};
@@ -42,6 +42,8 @@ pub struct FollowerState {
     pub runtime_dir: Arc<PathBuf>,
     /// The node table.
     pub table: NodeTableWatch,
+    /// The table of this node alone, which exists also without a quorum.
+    pub local_table: NodeTableWatch,
     /// Name of this instance.
     pub instance: InstanceName,
     /// Metrics of this daemon.
@@ -78,7 +80,7 @@ pub fn router(port: Port, mut state: FollowerState) -> Router {
         .layer(middleware::from_fn(layers::cors));
     let local_routes = match port {
         Port::Http | Port::Https => probes.merge(address_routes(state.auth.clone())).route("/health", get(health)),
-        Port::Manager => probes.route("/metrics", get(metrics)),
+        Port::Manager => probes.route(METRICS_PATH, node_metrics(state.clone()).into_route()),
         Port::Demo => Router::new(),
         Port::Clients => Router::new()
             .route("/healthz", get(system::healthz))
@@ -134,16 +136,9 @@ fn readiness(state: &FollowerState, query: &ReadyQuery) -> Readiness {
     query.restrict(follower_readiness(accepts_clients, &state.table.get()), &state.runtime_dir)
 }
 
-/// Returns the metrics of this node's own processes.
-async fn metrics(State(state): State<FollowerState>) -> Response {
-    let daemon_pages = async {
-        let (mut process_metrics, failures) = diagnostics::fetch_metrics(&state.table.get(), state.instance).await;
-        state.metrics.gather_failures.inc_by(failures);
-        process_metrics.push((state.instance, state.registry.gather()));
-        process_metrics.sort_by_key(|(instance, _)| *instance);
-        process_metrics
-    };
-    diagnostics::metrics_response(daemon_pages, &state.runtime_dir, &state.metrics).await
+fn node_metrics(state: FollowerState) -> NodeMetrics {
+    let FollowerState { local_table, runtime_dir, instance, metrics, registry, .. } = state;
+    NodeMetrics { local_table, runtime_dir, instance, metrics, registry }
 }
 
 /// Returns the lease of this node, while it accepts clients.
@@ -202,7 +197,17 @@ mod tests {
             dir,
             router(
                 port,
-                FollowerState { proxy, auth, config: config.into(), runtime_dir, table, instance, metrics, registry },
+                FollowerState {
+                    proxy,
+                    auth,
+                    config: config.into(),
+                    runtime_dir,
+                    local_table: table.clone(),
+                    table,
+                    instance,
+                    metrics,
+                    registry,
+                },
             ),
         )
     }

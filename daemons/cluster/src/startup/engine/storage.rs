@@ -95,13 +95,12 @@ async fn check_seed_clusters(config: &Config, links: &PeerLinks, local_cluster: 
     Ok(())
 }
 
-/// Completes if a node with `cluster.nodeId: auto` was removed from its cluster before this start, and returns its id.
-/// Its own replicas may never show that, because the other nodes no longer send it anything.
+/// Completes if the other nodes say that this node was removed from their cluster, and returns its id. Its own replicas
+/// may never show that, because the other nodes no longer send it anything.
 pub(crate) async fn wait_for_removal(config: &Config) -> NodeId {
-    if let Some(identity) = Identity::read(&config.dir)
-        && config.peers.auto_id
-    {
-        match open_dial_only_links(LinkSettings { address_file: None, ..link_settings(config, UNASSIGNED) }) {
+    if let Some(identity) = Identity::read(&config.dir) {
+        let sender = if config.peers.auto_id { UNASSIGNED } else { config.node };
+        match open_dial_only_links(LinkSettings { address_file: None, ..link_settings(config, sender) }) {
             Ok(links) if join::was_removed(&links, &config.peers, &identity).await => return identity.node,
             Ok(_) => {}
             Err(err) => {

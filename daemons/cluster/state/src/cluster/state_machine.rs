@@ -193,14 +193,15 @@ impl ClusterState {
         Arc::clone(&self.inner.event_log.read())
     }
 
-    /// Waits until `node` is a member.
+    /// Waits until `node` is a member, or is known to be removed.
     ///
     /// # Cancel safety
     /// Safe.
     pub async fn wait_for_member(&self, node: NodeId) {
         let mut members_rx = self.subscribe();
         loop {
-            if self.layout().is_some() && self.members().get(node).is_some() {
+            let members = self.members();
+            if self.layout().is_some() && (members.get(node).is_some() || members.is_removed(node)) {
                 return;
             }
             // This never fails, because the sender lives as long as `self`.

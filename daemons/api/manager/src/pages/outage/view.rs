@@ -25,8 +25,8 @@ texts! {
     outage_removed_advice = "Stop this node, or let it join again with an empty data folder and a new id.",
         "请停止本节点，或使用空的数据目录和新的编号重新加入。";
     outage_not_ready = "This node is not ready", "本节点尚未就绪";
-    outage_not_ready_text = "It is starting, waits for a quorum of its cluster, or has a process that fails.",
-        "本节点正在启动、正在等待多数节点，或有进程出现故障。";
+    outage_not_ready_text = "It is starting, waits for other nodes, or has a process that fails.",
+        "本节点正在启动、正在等待其他节点，或有进程出现故障。";
     outage_not_ready_advice = "Start the other nodes if they are down. On this node, wkctl why cluster says more.",
         "如果其他节点已停止，请将其启动。在本节点运行 wkctl why cluster 可了解详情。";
     outage_no_answer = "The serving node does not answer", "服务节点没有应答";

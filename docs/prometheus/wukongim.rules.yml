@@ -203,6 +203,16 @@ groups:
           summary: "The webhook {{ $labels.endpoint }} never accepted {{ $value }} events"
           description: "`wkctl webhook dead {{ $labels.endpoint }}` shows them, `retry-dead` sends them again."
 
+      - alert: WuKongIMEventsLost
+        expr: |
+          time() - max by (job, instance, id) (
+            {job="wukongim", __name__=~"wk_(api_webhook|worker_.+_notices)_last_loss_seconds"} > 0
+          ) < 7200
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has lost webhook events"
+          description: "The messages are stored, but pushes may be missing. The logs of the workers and the api have the cause."
+
       - alert: WuKongIMHookAway
         expr: wk_api_hook_away{job="wukongim"} == 1 or wk_api_datasource_away{job="wukongim"} == 1
         for: 1m

@@ -270,6 +270,22 @@ tests:
               description: "It is the backend of hooks.beforeSend or datasource: messages pass without it, or are refused, as configured."
       - {eval_time: 4m, alertname: WuKongIMHookAway}
 
+  - name: a worker loses webhook events
+    interval: 1m
+    input_series:
+      - {series: 'wk_worker_push_notices_last_loss_seconds{job="wukongim", instance="im:5300", id="1001", daemon="worker.push", slot="0"}', values: "0 0 100x130"}
+      - {series: 'wk_worker_user_notices_last_loss_seconds{job="wukongim", instance="im:5300", id="1001", daemon="worker.push", slot="0"}', values: "0x132"}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: WuKongIMEventsLost}
+      - eval_time: 2m
+        alertname: WuKongIMEventsLost
+        exp_alerts:
+          - exp_labels: {severity: warning, job: wukongim, instance: "im:5300", id: "1001"}
+            exp_annotations:
+              summary: im:5300 has lost webhook events
+              description: The messages are stored, but pushes may be missing. The logs of the workers and the api have the cause.
+      - {eval_time: 125m, alertname: WuKongIMEventsLost}
+
   - name: open files run out, data cannot be read, nobody is told
     interval: 1m
     input_series:

@@ -13,8 +13,9 @@ pub(crate) fn of_daemon(config: &Config, daemon: Daemon) -> Vec<(&'static str, P
     match daemon {
         Daemon::Cluster => vec![data("cluster"), ("storage.raftDir", config.raft_dir.clone())],
         Daemon::Api => vec![data("api"), data("quarantine")],
-        // The user worker records in `online` which users are online.
-        Daemon::Worker(Pool::User) => vec![data("online"), data("quarantine")],
+        // The user worker records in `online` which users are online. `notices` has webhook events that wait.
+        Daemon::Worker(Pool::User) => vec![data("online"), data("notices"), data("quarantine")],
+        Daemon::Worker(Pool::Push) => vec![data("notices"), data("quarantine")],
         Daemon::Gateway | Daemon::Worker(_) => vec![data("quarantine")],
         Daemon::PluginHost => {
             let socket_dir = config.plugin_socket_dir.clone().map(|dir| ("plugin.socketPath", dir));

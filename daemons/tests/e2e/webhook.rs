@@ -8,9 +8,10 @@ use serde_json::{Value, json};
 use wk_testkit::client::{Client, Login};
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::reserved_port::ReservedPort;
-use wk_testkit::sdk;
 use wk_testkit::webhook_sink::{self, RecordedRequest, WebhookSink};
+use wk_testkit::{sdk, wait_until};
 
+use crate::alerts::{ALERT_EVENT, receiver_config};
 use crate::damage::wait_metric;
 
 #[tokio::test]
@@ -212,6 +213,46 @@ async fn workers_buffer_notices_while_api_is_down() -> anyhow::Result<()> {
     connect_and_send(&node, 15..20).await?;
     node.wkctl_ok(&["start", "api"]).await?;
     wait_all_notices(&sink, 20).await.map_err(|e| e.context(node.log_tail()))
+}
+
+/// Neither the api nor the cluster takes the events, for longer than their items wait.
+#[tokio::test]
+async fn waiting_notices_survive_a_restart_and_their_loss_in_a_crash_raises_an_alert() -> anyhow::Result<()> {
+    let sink = WebhookSink::start().await?;
+    let dir = Node::create_dir()?;
+    let fault_file = dir.path().join("failing-requests");
+    let notices_dir = dir.path().join("data/notices");
+    let extra_yaml = format!("mode: test\nwebhook:\n  httpAddr: \"{}\"\n{}", sink.url(), receiver_config(&sink));
+    let fault_path = fault_file.display().to_string();
+    let env = [("WK_FAULT_REQUESTS", fault_path.as_str())];
+    let node = Node::spawn_in(dir, None, &NodeOptions { extra_yaml }, &env)?;
+    let run = async {
+        node.wait_state("ready").await?;
+        let mut ann = Client::connect(node.tcp_addr().await?, &Login::new("ann")).await?;
+        ann.send("nobody", 1, "first", b"hi").await?;
+        sink.wait_events(OFFLINE_EVENT, |events| !events.is_empty()).await?;
+        node.wkctl_ok(&["stop", "--force-alone", "api"]).await?;
+        std::fs::write(&fault_file, "Propose")?;
+        let seq = ann.send("nobody", 1, "late", b"hi").await?;
+        anyhow::ensure!(ann.wait_ack(seq).await?.reason.is_success());
+        drop(ann);
+        wait_until("both workers have recorded their waiting events", async || {
+            let files = std::fs::read_dir(&notices_dir).into_iter().flatten().flatten();
+            let written = files.filter(|file| file.metadata().is_ok_and(|metadata| metadata.len() > 0));
+            Ok((written.count() == 2).then_some(()))
+        })
+        .await?;
+        node.wkctl_ok(&["restart", "worker.push"]).await?;
+        node.signal("worker.user@0", Signal::SIGKILL).await?;
+        std::fs::write(&fault_file, "")?;
+        node.wkctl_ok(&["start", "api"]).await?;
+        sink.wait_events(OFFLINE_EVENT, |events| offline_receivers(events).contains_key("late")).await?;
+        let is_exit_counted = |line: &str| line.contains("\"exit\"") && !line.ends_with(" 0");
+        wait_metric(&node, "wk_worker_user_notices_lost_total", is_exit_counted).await?;
+        let is_loss = |event: &Value| event["began"].to_string().contains("lost events");
+        sink.wait_events(ALERT_EVENT, |events| events.iter().any(is_loss)).await.map(drop)
+    };
+    run.await.map_err(|err: anyhow::Error| err.context(node.log_tail()))
 }
 
 /// Backends check signatures with a Standard Webhooks library, also while the secret is being changed.

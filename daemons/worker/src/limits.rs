@@ -252,10 +252,24 @@ pub const MISSED_BYTES_MAX: ScaledLimit = ScaledLimit::new(64 << 20);
 
 /// Time for the api to settle a notice for the backend. After it, the worker stores the notice itself. Unit: ms.
 pub const NOTICE_SETTLE_TIMEOUT_MS: u64 = 1_000;
-/// Notices that wait to be stored. Above it, new ones are lost.
-pub const NOTICE_SPOOL_QUEUE_MAX: usize = 65_536;
-/// Time limit for storing notices. Only a failover makes a delivery wait longer for a backend.
-pub const NOTICE_SPOOL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time that an item waits until its notice is stored. After it, the item is settled, and only the worker's memory has
+/// the notice. Unit: ms.
+pub const NOTICE_HOLD_MS: u64 = 5_000;
+/// A notice that could not be stored for this time is lost. Unit: ms.
+pub const NOTICE_WAIT_MS_MAX: u64 = 300_000;
+/// Bytes of the notices that wait to be stored. Above it, the user or channel with the most bytes loses its oldest
+/// notices. Unit: bytes.
+pub const NOTICE_QUEUE_BYTES_MAX: ScaledLimit = ScaledLimit::new(64 << 20).at_least(16 << 20);
+/// A smaller notice counts with this size, which also limits their number. Unit: bytes.
+pub const NOTICE_BYTES_MIN: usize = 256;
+/// A write to the spool takes no more notices when it has this size. Unit: bytes.
+pub const NOTICE_BATCH_BYTES: usize = 512 << 10;
+/// Delay before a failed write to the spool is repeated.
+pub const NOTICE_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Interval at which a worker looks for notices that another worker of its pool has left.
+pub const NOTICE_FILE_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Reports of connections whose tokens are not returned yet. Further ones wait. The smallest queue holds that many.
+pub const ONLINE_REPORTS_PENDING_MAX: usize = 65_536;
 
 /// Period of the coarse clock of every pool, for deadlines, retries and expiry. It never delays a message that can be
 /// processed.

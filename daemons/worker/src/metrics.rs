@@ -12,6 +12,17 @@ pub(crate) fn set_gauge(gauge: &IntGauge, value: usize) {
     gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
 }
 
+/// Reasons for the loss of a notice.
+const LOSS_REASONS: [&str; 3] = ["full", "expired", "exit"];
+
+/// Notices of one pool that the api has not taken.
+#[derive(Debug, Clone)]
+pub struct NoticeMetrics {
+    pub(crate) waiting: IntGauge,
+    pub(crate) lost: CounterVec,
+    pub(crate) last_loss: IntGauge,
+}
+
 #[derive(Debug, Clone)]
 pub struct UserMetrics {
     /// Items received.
@@ -32,6 +43,7 @@ pub struct UserMetrics {
     pub(crate) send_bytes: IntCounter,
     pub(crate) users: IntGauge,
     pub(crate) devices: IntGauge,
+    pub(crate) notices: NoticeMetrics,
 }
 
 impl UserMetrics {
@@ -74,6 +86,23 @@ impl UserMetrics {
             send_bytes: registry.counter("app_send_packet_bytes_total", "Payloads of these SENDs. Unit: bytes."),
             users: registry.gauge("app_online_user_count_total", "Users with a connection."),
             devices: registry.gauge("app_online_device_count_total", "Connections of users."),
+            notices: NoticeMetrics {
+                waiting: registry.gauge(
+                    "wk_worker_user_waiting_notices",
+                    "Events user.onlinestatus that wait in the worker until they are stored.",
+                ),
+                lost: registry.counter_vec(
+                    "wk_worker_user_notices_lost_total",
+                    "Events user.onlinestatus that were never stored: the queue was full, \
+                     they expired, or a worker died.",
+                    "reason",
+                    &LOSS_REASONS,
+                ),
+                last_loss: registry.gauge(
+                    "wk_worker_user_notices_last_loss_seconds",
+                    "Time of the last such loss, since 1970. 0: none.",
+                ),
+            },
         }
     }
 }
@@ -200,6 +229,7 @@ pub struct PushMetrics {
     pub(crate) recv_bytes: IntCounter,
     pub(crate) recvacks: IntCounter,
     pub(crate) recvack_bytes: IntCounter,
+    pub(crate) notices: NoticeMetrics,
 }
 
 impl PushMetrics {
@@ -257,6 +287,23 @@ impl PushMetrics {
             recv_bytes: registry.counter("app_recv_packet_bytes_total", "Bytes of RECVs sent. Unit: bytes."),
             recvacks: registry.counter("app_recvack_packet_count_total", "RECVACKs of clients."),
             recvack_bytes: registry.counter("app_recvack_packet_bytes_total", "Bytes of RECVACKs. Unit: bytes."),
+            notices: NoticeMetrics {
+                waiting: registry.gauge(
+                    "wk_worker_push_waiting_notices",
+                    "Events msg.offline that wait in the worker until they are stored.",
+                ),
+                lost: registry.counter_vec(
+                    "wk_worker_push_notices_lost_total",
+                    "Events msg.offline that were never stored: the queue was full, \
+                     they expired, or a worker died.",
+                    "reason",
+                    &LOSS_REASONS,
+                ),
+                last_loss: registry.gauge(
+                    "wk_worker_push_notices_last_loss_seconds",
+                    "Time of the last such loss, since 1970. 0: none.",
+                ),
+            },
         }
     }
 }

@@ -37,8 +37,8 @@ use crate::fault::{self, FaultInjector, InjectedBug};
 use crate::inbox::{Event, Inbox};
 use crate::lazy_links::LazyLinks;
 use crate::limits::{GATEWAY_QUEUE_BYTES_MAX, LINK_CLOSE_TIMEOUT};
-use crate::metrics::{ChannelMetrics, PushMetrics, UserMetrics};
-use crate::notices::NoticeSender;
+use crate::metrics::{ChannelMetrics, NoticeMetrics, PushMetrics, UserMetrics};
+use crate::notices::{NoticeFile, NoticeSender};
 use crate::peers::Peers;
 use crate::push::executor::PushPool;
 use crate::push::handler::PushWorker;
@@ -223,6 +223,7 @@ impl WorkerContext {
         instance: InstanceName,
         event: &str,
         inbox: &Arc<Inbox<C>>,
+        metrics: &NoticeMetrics,
     ) -> Option<NoticeSender> {
         let node = NodeId(self.config.cluster.node_id.id);
         let endpoints = self.config.webhook.subscribers(event);
@@ -238,6 +239,8 @@ impl WorkerContext {
             |on_lost| self.start_links_with(instance, Daemon::Api, inbox, on_lost),
             event,
             spools,
+            NoticeFile::new(self.config.data_path().join("notices"), event, self.incarnation),
+            metrics.clone(),
             Arc::new(move |tokens| done_inbox.push_settled(tokens)),
         );
         self.tasks.spawn(spooler);
@@ -250,9 +253,10 @@ impl WorkerContext {
         &self,
         instance: InstanceName,
         inbox: &Arc<Inbox<user::executor::Control>>,
+        metrics: &NoticeMetrics,
     ) -> (Option<OnlineReporter>, Vec<OnlineEntry>) {
         let path = self.config.data_path().join("online").join(instance.to_string());
-        match self.start_notices(instance, USER_ONLINE_STATUS, inbox) {
+        match self.start_notices(instance, USER_ONLINE_STATUS, inbox, metrics) {
             Some(notices) => {
                 let (online_file, online_conns) = OnlineFile::open(path);
                 (Some(OnlineReporter::new(notices, online_file)), online_conns)
@@ -317,9 +321,9 @@ impl WorkerContext {
         let (crash_record, last_exit) = self.open_crash_record(instance);
         let channel_workers = self.start_links(instance, Daemon::Worker(Pool::Channel), &inbox);
         let gateways = self.start_links(instance, Daemon::Gateway, &inbox);
-        let (reporter, online_conns) = self.start_online_reporter(instance, &inbox);
-        let change_tracker = ChangeTracker::default();
         let metrics = UserMetrics::register(metrics);
+        let (reporter, online_conns) = self.start_online_reporter(instance, &inbox, &metrics.notices);
+        let change_tracker = ChangeTracker::default();
         let counters = [metrics.items.clone(), metrics.poisoned.clone()];
         let mut worker = UserWorker::new(config::user_rules(&self.config));
         worker.restore_online_conns(online_conns);
@@ -420,11 +424,11 @@ impl WorkerContext {
         let policy = config::retry_policy(&self.config);
         let first_scan_ms = wk_os::clock::monotonic_ms().saturating_add(policy.scan_interval_ms);
         let gateways = self.start_links(instance, Daemon::Gateway, &inbox);
-        let notices = self.start_notices(instance, MSG_OFFLINE, &inbox);
+        let metrics = PushMetrics::register(metrics);
+        let notices = self.start_notices(instance, MSG_OFFLINE, &inbox, &metrics.notices);
         let context_clone = self.clone();
         let plugin_inbox = Arc::clone(&inbox);
         let plugins = LazyLinks::new(move || context_clone.start_links(instance, Daemon::PluginHost, &plugin_inbox));
-        let metrics = PushMetrics::register(metrics);
         let counters = [metrics.items.clone(), metrics.poisoned.clone()];
         let pool = PushPool {
             instance,

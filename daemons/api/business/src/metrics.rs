@@ -192,6 +192,8 @@ pub struct ApiMetrics {
     pub webhook_notices: IntCounter,
     /// Notices that were dropped: too old, or too many.
     pub webhook_notices_dropped: IntCounter,
+    /// Time at which the last one was dropped. Unit: s since 1970.
+    pub webhook_last_loss: IntGauge,
     /// Failed webhook requests. Each is retried.
     pub webhook_failures: IntCounter,
     /// Journal records that were skipped because they could not be read.
@@ -292,6 +294,8 @@ impl ApiMetrics {
                 "wk_api_webhook_lost_total",
                 "Notices about users that no webhook will get: too old, or too many.",
             ),
+            webhook_last_loss: metrics
+                .gauge("wk_api_webhook_last_loss_seconds", "Time of the last such loss, since 1970. 0: none."),
             webhook_failures: metrics
                 .counter("wk_api_webhook_failures_total", "Requests to webhooks that failed. Each is retried."),
             webhook_unreadable_records: metrics.counter(

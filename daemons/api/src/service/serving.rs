@@ -82,7 +82,7 @@ pub(super) async fn start(
     notice_queues.injected_bug = InjectedBug::from_env(context.config());
     notice_queues.start(
         &endpoints,
-        (&components.cluster, identity),
+        (&components.cluster, &components.api.node, identity),
         webhook_config,
         &components.metrics,
         (&running.backends_tasks, &running.backends_stop),

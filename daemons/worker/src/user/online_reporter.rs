@@ -13,7 +13,7 @@ use wk_telemetry::report_broken_invariant;
 use super::handler::PresenceChange;
 use super::online_file::{OnlineEntry, OnlineFile};
 use super::online_replica::OnlineReplica;
-use crate::limits::NOTICE_SPOOL_QUEUE_MAX;
+use crate::limits::ONLINE_REPORTS_PENDING_MAX;
 use crate::notices::{NoticeSender, UNUSED_TOKEN};
 use crate::types::{Now, SettleToken};
 
@@ -115,7 +115,7 @@ impl OnlineReporter {
     /// only as many are in flight as can wait for the spool.
     pub fn flush(&mut self, encoder: &mut Encoder, now: Now) {
         while self.queue.front().is_some_and(|report| report.required_seq <= self.file.written_seq())
-            && self.notices.pending_count() < NOTICE_SPOOL_QUEUE_MAX
+            && self.notices.pending_count() < ONLINE_REPORTS_PENDING_MAX
             && let Some(QueuedReport {
                 entry, online, conn_counts: (device_conn_count, total_conn_count), token, ..
             }) = self.queue.pop_front()
@@ -153,7 +153,7 @@ impl OnlineReporter {
         self.notices.tick(now.mono_ms);
     }
 
-    /// Number of reports that have not reached the backend and are not stored, plus one if a write is in progress.
+    /// Number of reports whose tokens are not returned yet, plus one if a write is in progress.
     pub fn pending_count(&self) -> usize {
         let is_writing = self.file.is_writing() || self.replica.as_ref().is_some_and(OnlineReplica::is_in_flight);
         self.queue.len() + self.notices.pending_count() + usize::from(is_writing)
@@ -174,7 +174,9 @@ mod tests {
     use wk_types::{ConnId, Daemon, DeviceFlag};
 
     use super::*;
-    use crate::limits::NOTICE_SETTLE_TIMEOUT_MS;
+    use crate::limits::{NOTICE_HOLD_MS, NOTICE_SETTLE_TIMEOUT_MS};
+    use crate::metrics::UserMetrics;
+    use crate::notices::NoticeFile;
 
     /// Links to an api that is down.
     fn start_links(on_lost: OnLost) -> LinkSet {
@@ -192,29 +194,36 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_report_is_lost_when_more_connections_end_than_can_wait_for_the_spool() {
+    async fn reports_of_many_ended_connections_are_kept_while_nothing_can_be_stored() {
         let done_count = Arc::new(AtomicUsize::new(0));
         let counter = Arc::clone(&done_count);
         let on_done: OnDone = Arc::new(move |tokens| {
             counter.fetch_add(tokens.len(), Ordering::Relaxed);
         });
-        let (notices, spooler) = NoticeSender::new(start_links, USER_ONLINE_STATUS, Vec::new(), on_done);
         let dir = tempfile::tempdir().unwrap();
+        let file = NoticeFile::new(dir.path().into(), USER_ONLINE_STATUS, 1);
+        let metrics = UserMetrics::register(&wk_telemetry::Metrics::new()).notices;
+        // The task does not run, so nothing is stored.
+        let (notices, _spooler) =
+            NoticeSender::new(start_links, USER_ONLINE_STATUS, Vec::new(), file, metrics.clone(), on_done);
         let mut reporter = OnlineReporter::new(notices, OnlineFile::open(dir.path().join("online")).0);
         let uid = Arc::from("ann");
         let device_flag = DeviceFlag(0);
-        for conn in (0..=NOTICE_SPOOL_QUEUE_MAX as u64).map(ConnId) {
+        for conn in (0..=ONLINE_REPORTS_PENDING_MAX as u64).map(ConnId) {
             reporter.enqueue(PresenceChange { conn, uid: &uid, device_flag, online: false, conn_counts: (0, 0) }, None);
         }
         let mut encoder = Encoder::default();
         reporter.flush(&mut encoder, Now { mono_ms: 0, unix_ms: 0 });
         let later = Now { mono_ms: NOTICE_SETTLE_TIMEOUT_MS, unix_ms: 0 };
         reporter.tick(later);
-        assert_eq!(done_count.load(Ordering::Relaxed), 0, "a report was dropped");
+        assert_eq!(done_count.load(Ordering::Relaxed), 0);
+        assert_eq!(reporter.queue.len(), 1);
 
-        tokio::spawn(spooler);
-        tokio::task::yield_now().await;
-        reporter.flush(&mut encoder, later);
-        assert!(reporter.queue.is_empty());
+        let after_hold = Now { mono_ms: later.mono_ms + NOTICE_HOLD_MS, unix_ms: 0 };
+        reporter.tick(after_hold);
+        assert_eq!(done_count.load(Ordering::Relaxed), ONLINE_REPORTS_PENDING_MAX);
+        assert_eq!(metrics.waiting.get(), i64::try_from(ONLINE_REPORTS_PENDING_MAX).unwrap());
+        reporter.flush(&mut encoder, after_hold);
+        assert!(reporter.queue.is_empty(), "logins would wait for the spool");
     }
 }

@@ -27,6 +27,7 @@ use tokio_util::task::TaskTracker;
 use wk_business::config::WebhookConfig;
 use wk_business::fault_injection::InjectedBug;
 use wk_business::metrics::ApiMetrics;
+use wk_business::node::Node;
 use wk_config::events::{MSG_OFFLINE, USER_ONLINE_STATUS};
 use wk_journal::spool::Spool;
 use wk_link::item::{Body as _, OfflineNotice, OnlineNotice};
@@ -165,7 +166,7 @@ impl NoticeQueues {
     pub fn start(
         self,
         endpoints: &[Arc<Endpoint>],
-        (cluster, identity): (&ClusterDataClient, ProcessIdentity),
+        (cluster, node, identity): (&ClusterDataClient, &Arc<dyn Node>, ProcessIdentity),
         config: &WebhookConfig,
         metrics: &ApiMetrics,
         (tasks, stop): (&TaskTracker, &CancellationToken),
@@ -184,7 +185,7 @@ impl NoticeQueues {
             {
                 let Some(incoming) = incoming else { continue };
                 let spool = Spool::new(cluster.clone(), endpoint.name(), event, identity.node, identity.incarnation);
-                let store = Arc::new(ClusterStore::new(spool, cluster.clone()));
+                let store = Arc::new(ClusterStore { spool, cluster: cluster.clone(), node: Arc::clone(node) });
                 let queue_config = QueueConfig {
                     rules,
                     concurrency: if event == MSG_OFFLINE { endpoint.settings.concurrency } else { 1 },

@@ -27,6 +27,7 @@ texts! {
     node_unblocked(node) = "node {node} is no longer blocked", "节点 {node} 的工作不再受阻";
     node_fast_again(node) = "node {node} is no longer slow", "节点 {node} 的速度已恢复";
     split_ended = "no other cluster answers any more", "已不再发现其他集群";
+    no_more_events_lost = "no further webhook events were lost", "未再丢失 Webhook 事件";
     storage_recovered = "messages are being stored again", "消息可再次存储";
     disk_space_recovered = "the disk has enough free space again", "磁盘空间已恢复";
     backup_renewed = "a new backup was created", "已有新的备份";
@@ -52,6 +53,7 @@ impl Lang {
             Some(ProblemKey::NodeSlow) => return self.node_fast_again(node),
             Some(ProblemKey::NoQuorum | ProblemKey::ShardsStopped) => self.storage_recovered().to_owned(),
             Some(ProblemKey::ClusterSplit) => self.split_ended().to_owned(),
+            Some(ProblemKey::EventsLost) => self.no_more_events_lost().to_owned(),
             Some(ProblemKey::Hook) => self.hook_recovered().to_owned(),
             Some(ProblemKey::Datasource) => self.datasource_recovered().to_owned(),
             Some(ProblemKey::Disk) => self.disk_space_recovered().to_owned(),

@@ -91,6 +91,17 @@ pub fn collect_issues(
             ));
         }
     }
+    if sample.reports.iter().any(|report| report.has_lost_events) {
+        issues.push(Issue {
+            key: ProblemKey::EventsLost,
+            node: 0,
+            is_urgent: false,
+            title: t.events_lost().into(),
+            text: t.events_lost_text().into(),
+            href: path(&["processes"]),
+            link_text: t.see_processes(),
+        });
+    }
     issues.extend(sample.hook_failures.iter().map(|entry| hook_issue(t, *entry)));
     for FailingPlugin { name, error } in &sample.plugins {
         issues.push(extension_issue(t, ProblemKey::Plugin, name, t.plugin_fails(name), t.reason(error)));

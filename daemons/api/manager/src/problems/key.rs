@@ -18,6 +18,7 @@ pub enum ProblemKey {
     NoQuorum,
     ShardsStopped,
     ClusterSplit,
+    EventsLost,
     Hook,
     Datasource,
     Disk,
@@ -43,6 +44,7 @@ impl ProblemKey {
             "slow" => Self::NodeSlow,
             "shards" => Self::ShardsStopped,
             "split" => Self::ClusterSplit,
+            "lost events" => Self::EventsLost,
             "hook" => Self::Hook,
             "datasource" => Self::Datasource,
             "disk" => Self::Disk,
@@ -68,6 +70,7 @@ impl ProblemKey {
                 | Self::ShardsStopped
                 | Self::ClusterSplit
                 | Self::TokenAuthDisabled
+                | Self::EventsLost
                 | Self::Hook
                 | Self::Datasource
                 | Self::WebhookLag(_)
@@ -92,6 +95,7 @@ impl fmt::Display for ProblemKey {
             Self::NodeSlow => "slow",
             Self::ShardsStopped => "shards",
             Self::ClusterSplit => "split",
+            Self::EventsLost => "lost events",
             Self::Hook => "hook",
             Self::Datasource => "datasource",
             Self::Disk => "disk",

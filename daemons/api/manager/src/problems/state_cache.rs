@@ -12,7 +12,7 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 use wk_business::limits::MANAGER_PAGE_DEADLINE;
 use wk_business::metrics::WebhookBacklog;
-use wk_business::node::report::metric_sum;
+use wk_business::node::report::{metric_sum, metric_values};
 use wk_config::OnTimeout;
 use wk_os::clock::{millis_i64, unix_ms};
 use wk_proto::Reason;
@@ -23,7 +23,7 @@ use wk_proto::plugin::v1 as plugin;
 use wk_proto::supervisor::v1::{Event, EventsRequest, InstanceStatus, Snapshot, StatusRequest};
 use wk_rpc::{InstanceRow, Table};
 use wk_telemetry::NeededKey;
-use wk_types::{Daemon, NodeId};
+use wk_types::{Daemon, NodeId, Pool};
 
 use super::Sources;
 use crate::history::series::{Series, to_u64};
@@ -45,6 +45,14 @@ const OPTIONAL_CALL_TIMEOUT: Duration = Duration::from_millis(300);
 /// Timeout for the reports of the nodes. After it, their previous reports are used.
 const REPORTS_TIMEOUT: Duration = Duration::from_secs(1);
 const DISK_FREE_METRIC: &str = "wk_cluster_disk_free_bytes";
+/// Gauges with the time at which a process last lost a webhook event.
+const LAST_LOSS_METRICS: [&str; 3] = [
+    "wk_api_webhook_last_loss_seconds",
+    "wk_worker_user_notices_last_loss_seconds",
+    "wk_worker_push_notices_last_loss_seconds",
+];
+/// A lost event is a problem for this time, which is longer than the longest `alerts.after`. Unit: s.
+const RECENT_LOSS_S: f64 = 7_200.0;
 /// The disk forecast needs hourly values that span at least this many hours: a whole day, of which one value may be
 /// missing.
 const FORECAST_HOURS_MIN: f32 = 22.0;
@@ -68,6 +76,8 @@ pub(crate) struct NodeHealth {
     pub(crate) risks: Vec<Reason>,
     /// Keys that are off, although a request has needed them.
     pub(crate) needed_keys: Vec<NeededKey>,
+    /// A process has recently lost webhook events.
+    pub(crate) has_lost_events: bool,
     pub(crate) free_bytes: Option<u64>,
 }
 
@@ -338,8 +348,10 @@ async fn failing_plugins(sources: &Sources) -> Vec<FailingPlugin> {
 async fn fetch_reports(sources: &Sources) -> Option<Vec<NodeHealth>> {
     let mut metrics = NeededKey::ALL.map(NeededKey::series_name).to_vec();
     metrics.push(DISK_FREE_METRIC.into());
+    metrics.extend(LAST_LOSS_METRICS.map(String::from));
+    let daemons = [Daemon::Cluster, Daemon::Api, Daemon::Worker(Pool::User), Daemon::Worker(Pool::Push)];
     let request = ReportRequest {
-        daemons: vec![Daemon::Cluster.name().into(), Daemon::Api.name().into()],
+        daemons: daemons.map(|daemon| daemon.name().to_owned()).into(),
         metrics,
         status: true,
         ..ReportRequest::default()
@@ -350,6 +362,7 @@ async fn fetch_reports(sources: &Sources) -> Option<Vec<NodeHealth>> {
         // The gauge is 0 until the daemon has measured it.
         free_bytes: metric_sum(&report, DISK_FREE_METRIC).filter(|bytes| *bytes > 0),
         needed_keys: needed_keys(&report),
+        has_lost_events: has_lost_events(&report),
         risks: report.status.as_ref().map_or(report.risks, |status| status.risks.clone()),
         status: report.status,
     });
@@ -358,6 +371,11 @@ async fn fetch_reports(sources: &Sources) -> Option<Vec<NodeHealth>> {
 
 fn needed_keys(report: &NodeReport) -> Vec<NeededKey> {
     NeededKey::ALL.into_iter().filter(|key| metric_sum(report, &key.series_name()).is_some()).collect()
+}
+
+fn has_lost_events(report: &NodeReport) -> bool {
+    let since_s = report.now_ms as f64 / 1_000.0 - RECENT_LOSS_S;
+    LAST_LOSS_METRICS.iter().flat_map(|name| metric_values(report, name)).any(|loss_s| loss_s > since_s.max(0.0))
 }
 
 async fn fetch_cluster_events(sources: &Sources) -> Option<Arc<[ClusterEvent]>> {
@@ -480,6 +498,16 @@ mod tests {
         assert!(!snapshot.is_stable(&table(2, State::Draining)));
         assert!(!snapshot.is_stable(&Table::default()));
         assert!(!NodeSnapshot::default().is_stable(&table(2, State::Ready)));
+    }
+
+    #[test]
+    fn only_a_recent_loss_of_events_is_a_problem() {
+        let has_lost = |loss_s: u32| {
+            let metrics = format!("wk_worker_push_notices_last_loss_seconds {loss_s}\n");
+            let processes = vec![wk_proto::api::v1::ProcessReport { metrics, ..Default::default() }];
+            has_lost_events(&NodeReport { now_ms: 10_000_000, processes, ..NodeReport::default() })
+        };
+        assert_eq!([0, 2_000, 9_000].map(has_lost), [false, false, true]);
     }
 
     #[test]

@@ -93,6 +93,12 @@ texts! {
     has_dead_letters_text =
         "Your backend never accepted these events. They are kept: fix the backend, then retry them.",
         "事件已保存。后端修复后可重新发送。";
+    events_lost = "Webhook events were lost", "Webhook 事件已丢失";
+    events_lost_text =
+        "Events msg.offline or user.onlinestatus have waited too long, or a worker died while they waited. The \
+         messages are stored, but pushes may be missing. The logs of the workers and the api have the cause.",
+        "msg.offline 或 user.onlinestatus 事件等待过久，或 worker 在事件等待期间退出。消息已保存，但可能缺少推送。\
+         原因见 worker 和 api 的日志。";
     hook_effect_allow = "For now, messages are sent without a check.", "目前消息不经检查直接发送。";
     hook_effect_refuse = "For now, messages are refused.", "目前消息会被拒绝。";
     hook_bad_response = "The before-send hook returns invalid responses", "无法理解发送前钩子的应答";

@@ -10,12 +10,14 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use wk_business::metrics::ApiMetrics;
+use wk_business::node::NodeError;
 use wk_journal::Failure;
 use wk_journal::spool::{RowPage, RowPosition, WriteError};
 use wk_link::Kind;
 use wk_link::item::{Body as _, OnlineNotice};
-use wk_os::clock::unix_ms_u64;
+use wk_os::clock::{unix_ms_u64, unix_s};
 use wk_proto::cluster::v1 as pb;
+use wk_proto::worker::v1::OnlineConn;
 use wk_rpc::CallError;
 use wk_telemetry::LogRateLimiter;
 
@@ -38,6 +40,7 @@ enum Completion {
     /// With the duration of an accepted request.
     Response(RequestId, Result<Duration, Failure>),
     Refreshed(Refresh, Result<Vec<pb::CurrentMessage>, CallError>),
+    Conns(Result<Vec<OnlineConn>, NodeError>),
     Read(Result<RowPage, CallError>),
     Written(Result<(), WriteError>),
     Deleted(Vec<RowPosition>, Result<(), CallError>),
@@ -149,6 +152,9 @@ impl Driver {
             Action::Refresh(refresh, queries) => {
                 self.reads.spawn(async move { Completion::Refreshed(refresh, store.current_messages(&queries).await) });
             }
+            Action::ReadConns(uids) => {
+                self.reads.spawn(async move { Completion::Conns(store.online_conns(uids).await) });
+            }
             Action::ReadRows { after, limit } => {
                 self.reads.spawn(async move { Completion::Read(store.read_oldest(after, limit).await) });
             }
@@ -170,6 +176,7 @@ impl Driver {
             Action::CountAccepted(count) => self.metrics.webhook_notices.inc_by(count as u64),
             Action::CountDropped(lost) => {
                 self.metrics.webhook_notices_dropped.inc_by(lost as u64);
+                self.metrics.webhook_last_loss.set(unix_s().cast_signed());
                 if let Some(suppressed) = DROP_LOG_LIMIT.check() {
                     tracing::warn!(
                         endpoint = self.endpoint.name(),
@@ -216,6 +223,10 @@ impl Driver {
             Completion::Refreshed(refresh, result) => {
                 let result = result.inspect_err(|err| tracing::debug!(%err, "late notices could not be refreshed"));
                 self.queue.on_refreshed(refresh, result.as_deref().ok(), now.instant);
+            }
+            Completion::Conns(result) => {
+                let result = result.inspect_err(|err| tracing::debug!(%err, "online events will be compared later"));
+                self.queue.on_conns(result.as_deref().ok(), now.instant);
             }
             Completion::Read(result) => {
                 let page = result.inspect_err(log).ok();

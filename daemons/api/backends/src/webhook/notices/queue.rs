@@ -22,6 +22,7 @@ use super::store::NewRow;
 use super::waiting::{NextStep, WaitingNotices};
 use crate::limits::{WAITING_BYTES_MAX, WAITING_NOTICES_MAX, WEBHOOK_BODY_BYTES_MAX, WEBHOOK_ISOLATED_NOTICES_MAX};
 use crate::webhook::lag::Bottleneck;
+use corrections::LastEvents;
 use dead_letters::{AbandonedUnit, DeadLetters};
 pub(super) use refresh_step::Refresh;
 use refresh_step::SharedRefresh;
@@ -29,6 +30,7 @@ use spool_reads::SpoolReader;
 use spool_rows::SpoolRows;
 use spool_writes::SpoolWriter;
 
+mod corrections;
 mod dead_letters;
 mod refresh_step;
 mod spool_reads;
@@ -76,6 +78,8 @@ pub(super) enum Action {
         isolated: bool,
     },
     Refresh(Refresh, Vec<pb::MessageCopy>),
+    /// Asks for the present connections of these users.
+    ReadConns(Vec<String>),
     ReadRows {
         after: Option<RowPosition>,
         limit: u32,
@@ -166,6 +170,7 @@ pub(super) struct NoticeQueue {
     reader: SpoolReader,
     writer: SpoolWriter,
     dead_letters: DeadLetters,
+    last_events: LastEvents,
     actions: Vec<Action>,
 }
 
@@ -187,6 +192,7 @@ impl NoticeQueue {
             reader: SpoolReader::new(now),
             writer: SpoolWriter::default(),
             dead_letters: DeadLetters::default(),
+            last_events: LastEvents::default(),
             actions: Vec::new(),
         }
     }
@@ -200,6 +206,7 @@ impl NoticeQueue {
             wake_by(self.start_requests(now));
             self.start_shared_refresh(now);
             wake_by(self.start_read(now.instant));
+            wake_by(self.start_comparison(now.instant));
         }
         self.start_dead_letters(now.unix_ms);
         wake_by(self.start_write(now.instant, new_row));
@@ -239,7 +246,11 @@ impl NoticeQueue {
         let Some(mut batch) = self.batches.remove(id.batch_id) else { return };
         match outcome {
             Ok(elapsed) => {
-                let accepted = self.finish_units(batch.on_accepted(elapsed, now));
+                let units = batch.on_accepted(elapsed, now);
+                for notice in units.iter().flatten() {
+                    self.record_accepted(notice);
+                }
+                let accepted = self.finish_units(units);
                 self.actions.push(Action::CountAccepted(accepted));
             }
             Err(failure) => {
@@ -287,6 +298,9 @@ impl NoticeQueue {
             EndpointState::Unavailable if !self.can_start_batch() => 0,
             _ => WAITING_NOTICES_MAX,
         };
+        if self.last_events.is_full() {
+            return false;
+        }
         self.waiting.len() < limit.clamp(1, WAITING_NOTICES_MAX) && self.waiting.bytes() < WAITING_BYTES_MAX.get()
     }
 

@@ -60,6 +60,8 @@ pub(super) struct Notice {
     pub(super) kind: Kind,
     pub(super) body: Bytes,
     pub(super) location: NoticeLocation,
+    /// The notice was read from the spool, so it may be a repetition.
+    pub(super) is_from_spool: bool,
     /// Notices of one channel, or of one user, have the same key and are sent in order.
     pub(super) ordering_key: u64,
     /// Id of the message. 0: the notice is not about a message.
@@ -102,6 +104,7 @@ impl Notice {
             kind,
             size: body.len(),
             body,
+            is_from_spool: location.row().is_some(),
             location,
             message_id,
             may_have_parts,

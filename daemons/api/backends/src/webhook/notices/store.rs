@@ -1,7 +1,11 @@
 //! Storage for notices that an endpoint does not accept.
 
+use std::sync::Arc;
+
+use wk_business::node::{Node, NodeError};
 use wk_journal::spool::{RowPage, RowPosition, Spool, SpoolItem, WriteError, encode};
 use wk_proto::cluster::v1 as pb;
+use wk_proto::worker::v1::OnlineConn;
 use wk_rpc::{CallError, ClusterDataClient};
 
 pub(super) type NewRow = (RowPosition, Vec<SpoolItem>);
@@ -27,6 +31,9 @@ pub(super) trait NoticeStore: Send + Sync + 'static {
     /// Compares copies of messages with the stored ones, see [`ClusterDataClient::current_versions`].
     async fn current_messages(&self, queries: &[pb::MessageCopy]) -> Result<Vec<pb::CurrentMessage>, CallError>;
 
+    /// Returns the present connections of these users.
+    async fn online_conns(&self, uids: Vec<String>) -> Result<Vec<OnlineConn>, NodeError>;
+
     /// Whether the disk is nearly full, so that the oldest rows have to be removed.
     fn is_disk_low(&self) -> bool {
         false
@@ -34,16 +41,10 @@ pub(super) trait NoticeStore: Send + Sync + 'static {
 }
 
 /// The implementation in the cluster.
-#[derive(Debug)]
 pub(super) struct ClusterStore {
-    spool: Spool,
-    cluster: ClusterDataClient,
-}
-
-impl ClusterStore {
-    pub(super) fn new(spool: Spool, cluster: ClusterDataClient) -> Self {
-        Self { spool, cluster }
-    }
+    pub(super) spool: Spool,
+    pub(super) cluster: ClusterDataClient,
+    pub(super) node: Arc<dyn Node>,
 }
 
 #[tonic::async_trait]
@@ -78,6 +79,10 @@ impl NoticeStore for ClusterStore {
 
     async fn current_messages(&self, queries: &[pb::MessageCopy]) -> Result<Vec<pb::CurrentMessage>, CallError> {
         self.cluster.current_versions(queries).await
+    }
+
+    async fn online_conns(&self, uids: Vec<String>) -> Result<Vec<OnlineConn>, NodeError> {
+        self.node.online_conns(uids).await
     }
 
     fn is_disk_low(&self) -> bool {

@@ -8,10 +8,12 @@ use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 use wk_business::config::{self, ChannelTypeSet};
+use wk_business::node::NodeError;
 use wk_journal::spool::{Row, RowPage, RowPosition, SpoolItem, WriteError};
 use wk_link::item::{Encoder, Receivers};
 use wk_link::record::Message;
 use wk_proto::cluster::v1 as pb;
+use wk_proto::worker::v1::OnlineConn;
 use wk_rpc::CallError;
 use wk_testkit::poll::Poller;
 use wk_types::{ChannelType, ConnId, DeviceFlag};
@@ -21,6 +23,7 @@ use super::*;
 use crate::webhook::sender::{Sender, SenderError, WebhookRequest};
 use crate::webhook::tests::endpoint_config;
 
+mod repetitions;
 mod speed;
 
 /// A spool in memory.
@@ -44,6 +47,8 @@ struct MemoryStore {
     refresh_calls: AtomicU64,
     /// Time at which all messages were deleted. 0: never. Unit: ms since 1970.
     deleted_ms: AtomicU64,
+    /// Present connections of the user "u". `None`: its worker does not answer.
+    conns: Mutex<Option<Vec<u64>>>,
 }
 
 async fn delay(delay_ms: &AtomicU64) {
@@ -94,6 +99,11 @@ impl NoticeStore for MemoryStore {
         self.refresh_calls.fetch_add(1, Ordering::Relaxed);
         delay(&self.read_delay_ms).await;
         Ok(vec![pb::CurrentMessage { deleted: self.last_change_ms() > 0, ..Default::default() }; queries.len()])
+    }
+
+    async fn online_conns(&self, _: Vec<String>) -> Result<Vec<OnlineConn>, NodeError> {
+        let conns = self.conns.lock().clone().ok_or(CallError::NotSent)?;
+        Ok(conns.into_iter().map(|conn| OnlineConn { uid: "u".into(), conn, ..OnlineConn::default() }).collect())
     }
 
     fn next_position(&self) -> RowPosition {
@@ -249,6 +259,7 @@ impl Harness {
             last_spooled_ms: spooled_until_ms,
             uid: "u",
         };
+        *self.store.conns.lock() = Some(vec![id]);
         self.submit(Kind::Online, Encoder::default().encode(&event), id);
     }
 

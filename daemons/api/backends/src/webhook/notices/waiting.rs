@@ -75,6 +75,11 @@ impl WaitingNotices {
         self.bytes
     }
 
+    /// True when a notice with this key waits, or was taken and is not released.
+    pub(super) fn has_key(&self, key: u64) -> bool {
+        self.by_key.contains_key(&key)
+    }
+
     /// All notices, in any order.
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Notice> {
         self.by_key.values_mut().flat_map(|queue| &mut queue.notices)

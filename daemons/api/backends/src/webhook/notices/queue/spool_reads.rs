@@ -16,6 +16,10 @@ use crate::limits::{SPOOL_AGE_MAX, SPOOL_BYTES_MAX, SPOOL_PAGE_ROWS};
 use crate::webhook::notices::requests::{Notice, NoticeLocation};
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval of the scans while they are cheap and evict nothing. Rows of workers wait that long to be found.
+const SHORT_SCAN_INTERVAL: Duration = Duration::from_secs(5);
+/// Size of a spool up to which a scan is cheap. Unit: bytes.
+const SHORT_SCAN_BYTES_MAX: u64 = 1 << 20;
 const SCAN_PAGE_ROWS: u32 = 500;
 
 enum Backlog {
@@ -61,7 +65,7 @@ impl SpoolReader {
             call: CallState::Idle,
             last_read: Read::Page,
             scan: None,
-            next_scan_at: now + SCAN_INTERVAL,
+            next_scan_at: now + SHORT_SCAN_INTERVAL,
             expiry_cutoff_ms: 0,
         }
     }
@@ -226,8 +230,10 @@ impl NoticeQueue {
         }
         if scan.after.is_some() {
             self.reader.scan = Some(scan);
-        } else {
+        } else if now.is_disk_low || page.total_bytes > SHORT_SCAN_BYTES_MAX {
             self.reader.next_scan_at = now.instant + SCAN_INTERVAL;
+        } else {
+            self.reader.next_scan_at = now.instant + SHORT_SCAN_INTERVAL;
         }
     }
 

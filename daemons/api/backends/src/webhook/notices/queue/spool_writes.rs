@@ -148,7 +148,7 @@ impl NoticeQueue {
         [active, self.reader.deferred().into_iter().flatten().filter(is_unsettled).collect()]
     }
 
-    /// Drops the oldest deferred notices that could not be written.
+    /// Forgets the oldest deferred notices that could not be written. They are not settled, so their workers keep them.
     fn drop_above_memory_limit(&mut self) {
         let Some(deferred) = self.reader.deferred() else { return };
         let first = deferred.partition_point(|notice| notice.location.row().is_some());
@@ -158,11 +158,7 @@ impl NoticeQueue {
             bytes > UNSPOOLED_BYTES_MAX.get()
         };
         let Some(last) = deferred.range(first..).rposition(is_above_limit) else { return };
-        let dropped: Vec<Notice> = deferred.drain(first..=first + last).collect();
-        self.actions.push(Action::CountDropped(dropped.len()));
-        for notice in dropped {
-            self.finish(notice);
-        }
+        deferred.drain(first..=first + last);
     }
 }
 

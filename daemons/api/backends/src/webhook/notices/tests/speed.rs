@@ -124,7 +124,7 @@ async fn backlog_beyond_the_memory_limit_arrives_once_and_in_order() {
         sleep(Duration::from_secs(2)).await;
         assert!(harness.received_ids() == ids_upto(count));
         assert_eq!(harness.settled.lock().len() as u64, count);
-        assert_eq!(harness.store.len(), 0);
+        harness.wait_until(|harness| harness.store.len() == 0).await;
     }
 }
 

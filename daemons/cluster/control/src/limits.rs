@@ -54,6 +54,8 @@ pub const OUTAGE_AFTER: Duration = Duration::from_secs(3);
 /// A node loses its roles when it has kept a healthy majority waiting for this time. It allows for an election that has
 /// to be repeated. The time of [`ELECTION_WRITES`] is added.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(6);
+/// A node stalls for this time after a late response. One that runs in bursts is seen late only at the end of a pause.
+pub const LATE_RESPONSE_TTL: Duration = Duration::from_secs(2);
 /// Time without a fault after which a node that could not store may serve again. The delay exists because a nearly full
 /// disk will probably fill up again soon.
 pub const OUTAGE_RECOVERY_DELAY: Duration = Duration::from_secs(30);

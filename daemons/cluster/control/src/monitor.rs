@@ -24,8 +24,8 @@ use crate::daemons::has_working_workers;
 use crate::health::{Health, Outage};
 use crate::latency::{is_suspect_link, slow_sync_time};
 use crate::limits::{
-    ELECTION_WRITES, NO_QUORUM_TIMEOUT, NODE_GROUP_TIMEOUT, OUTAGE_AFTER, PROCESS_STALL_THRESHOLD, SLOW_DISK_TIMEOUT,
-    STALL_TIMEOUT,
+    ELECTION_WRITES, LATE_RESPONSE_TTL, NO_QUORUM_TIMEOUT, NODE_GROUP_TIMEOUT, OUTAGE_AFTER, PROCESS_STALL_THRESHOLD,
+    SLOW_DISK_TIMEOUT, STALL_TIMEOUT,
 };
 use crate::observation::Observation;
 
@@ -48,6 +48,8 @@ pub struct HealthMonitor {
     node_group_outage: FaultTime,
     /// How long each node has kept a healthy majority waiting.
     stalls: NodeFaults,
+    /// Nodes that have just responded late, and when.
+    late_at: BTreeMap<NodeId, Instant>,
     slow_disks: NodeFaults,
 }
 
@@ -83,7 +85,11 @@ impl HealthMonitor {
         let round = Round { seen, voters, nodes_with_workers, link_outages: link_outages(seen), stopped_groups };
 
         let blamed = round.blamed_leaders();
-        let stalls = |id| blamed.contains(&id) || round.responds_late(id);
+        self.late_at.retain(|_, at| seen.now - *at < LATE_RESPONSE_TTL);
+        for member in seen.members.list().iter().filter(|member| round.responds_late(member.id)) {
+            self.late_at.insert(member.id, seen.now);
+        }
+        let stalls = |id| blamed.contains(&id) || self.late_at.contains_key(&id);
         let stall_timeout = STALL_TIMEOUT + seen.write_time() * ELECTION_WRITES;
         let stalled_nodes = self.stalls.advance(seen, elapsed, stall_timeout, Recovery::Slow, stalls);
         let slow_disk_nodes =

@@ -4,7 +4,7 @@
 
 mod step_down;
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use wk_cluster_peer::cpu_delay::CpuSupply;
 use wk_cluster_state::cluster::members::{Member, MemberChange};
@@ -28,7 +28,8 @@ use step_down::StepDown;
 #[derive(Debug)]
 pub struct PlacementController {
     started: Instant,
-    previous_round: Instant,
+    /// A later round shows that this process has stalled.
+    next_round_by: Instant,
     paused_until: Instant,
     planner: Planner,
     reporter: NodeReporter,
@@ -39,7 +40,7 @@ impl PlacementController {
     pub fn new(now: Instant, delays: Delays) -> Self {
         Self {
             started: now,
-            previous_round: now,
+            next_round_by: now + PROCESS_STALL_THRESHOLD,
             paused_until: now,
             planner: Planner::new(delays),
             reporter: NodeReporter::default(),
@@ -49,7 +50,7 @@ impl PlacementController {
 
     pub fn step(&mut self, seen: &Observation) -> Decision {
         // After a stall of this process all other nodes seem silent, so they get time to answer.
-        if seen.now - std::mem::replace(&mut self.previous_round, seen.now) > PROCESS_STALL_THRESHOLD {
+        if seen.now > self.next_round_by {
             self.paused_until = seen.now + PROCESS_STALL_THRESHOLD;
         }
         // That time counts against no node. Afterwards the nodes get time to answer, as after a stall.
@@ -60,6 +61,9 @@ impl PlacementController {
             self.step_down = StepDown::default();
         }
         let action = if self.paused_until <= seen.now { self.next_action(seen) } else { None };
+        // The next round waits for the commit of a proposal.
+        let commit_time = if action.is_some() { seen.write_time() } else { Duration::ZERO };
+        self.next_round_by = seen.now + commit_time + PROCESS_STALL_THRESHOLD;
         let is_moving =
             seen.members.shard_map().is_some_and(|map| map.pools.iter().any(|pool| pool.nodes != map.targets));
         Decision {

@@ -61,8 +61,8 @@ pub(crate) struct Availability {
     timely_role_changes: u32,
     /// Number of times that the voters of the node group were replaced.
     vote_moves: u16,
-    /// Deadlines of the services that had no healthy majority when a vote moved.
-    deadlines_after_vote: BTreeMap<Service, Time>,
+    /// Deadlines of the services that had no healthy majority when a vote moved, or that move on slow disks.
+    later_deadlines: BTreeMap<Service, Time>,
     /// The latest of them that a service has needed.
     extended_deadline: Time,
     has_slow_disks: bool,
@@ -95,9 +95,9 @@ impl Availability {
         self.deadline().max(self.extended_deadline) + OBSERVATION_PERIOD
     }
 
-    /// Whether a service may still be stopped, because it has only just got its majority. That extends the run.
+    /// Whether a service may still be stopped, because it has a later deadline. That extends the run.
     fn grants_more_time(&mut self, now: Time, service: Service) -> bool {
-        let deadline = self.deadlines_after_vote.get(&service).filter(|deadline| now + PROBE_INTERVAL <= **deadline);
+        let deadline = self.later_deadlines.get(&service).filter(|deadline| now + PROBE_INTERVAL <= **deadline);
         let Some(deadline) = deadline else { return false };
         self.extended_deadline = self.extended_deadline.max(*deadline);
         // Until now, the status was right to name the shard.
@@ -137,9 +137,8 @@ impl Simulator {
             return;
         }
         (0..SHARDS).for_each(|shard| self.probe(shard, self.now / PROBE_INTERVAL));
-        if self.committed.members.serving_node().is_some_and(|id| self.serves_backends(id)) {
-            self.availability.record_progress(self.now, Service::BackendApi);
-        }
+        self.probe_backend_api();
+        self.record_planned_moves();
         let pauses = services().map(|service| self.availability.pause(self.now, service));
         self.outcome.longest_pause = pauses.fold(self.outcome.longest_pause, Time::max);
         let late = self.late_services();
@@ -157,6 +156,12 @@ impl Simulator {
         self.schedule(None, PROBE_INTERVAL, Self::watch_availability);
     }
 
+    pub(crate) fn probe_backend_api(&mut self) {
+        if self.committed.members.serving_node().is_some_and(|id| self.serves_backends(id)) {
+            self.availability.record_progress(self.now, Service::BackendApi);
+        }
+    }
+
     pub(crate) fn record_eviction(&mut self, id: NodeId) {
         self.record_eviction_of_slow_node(id);
         self.check_eviction_with_slow_disks(id);
@@ -169,7 +174,7 @@ impl Simulator {
         }
         let covered = self.covered_services();
         for service in services().filter(|service| !covered.contains(service)) {
-            self.availability.deadlines_after_vote.insert(service, self.now + RECOVERY_TIMEOUT);
+            self.availability.later_deadlines.insert(service, self.now + RECOVERY_TIMEOUT);
         }
         if let Some(fault) = self.active_faults.iter().find(|fault| fault.is_link_fault()) {
             self.availability.on_fault_change(self.now, *fault);

@@ -334,7 +334,7 @@ impl Simulator {
                 Decision { actions: self.daemon_mut(id).membership.step(&seen), is_urgent: false }
             }
         };
-        actions.into_iter().for_each(|action| self.execute(id, task, action));
+        actions.into_iter().for_each(|action| self.execute(id, task, action, seen.proposal_timeout()));
         match task {
             Task::Membership => RECONCILE_INTERVAL,
             _ if is_urgent => FAILOVER_POLL_INTERVAL,
@@ -363,9 +363,9 @@ impl Simulator {
         })
     }
 
-    fn execute(&mut self, id: NodeId, task: Task, action: Action) {
+    fn execute(&mut self, id: NodeId, task: Task, action: Action, proposal_timeout: Duration) {
         let now = self.now;
-        let deadline = self.now + micros(action.timeout(RAFT_LEASE));
+        let deadline = self.now + micros(action.timeout(proposal_timeout));
         let (group, index) = match action {
             Action::Campaign(group) => {
                 self.enter_phase(Phase::Election);

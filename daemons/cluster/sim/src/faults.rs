@@ -140,7 +140,11 @@ impl Simulator {
         if matches!(fault, Fault::ScarceCpu(..)) || !self.committed.members.is_down(id) {
             self.node_mut(id).deferred_events.get_or_insert_default();
             pause = self.rng.in_range(pause_max / 4..pause_max);
-            self.schedule(None, pause, move |sim| sim.update_node(id));
+            self.schedule(None, pause, move |sim| {
+                sim.update_node(id);
+                // The regular probes would miss the short time in which the node runs.
+                sim.probe_backend_api();
+            });
         }
         self.schedule(None, pause + CPU_SLICE, move |sim| sim.throttle(fault, id, pause_max));
     }

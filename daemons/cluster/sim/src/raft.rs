@@ -3,7 +3,7 @@
 //! - followers refuse votes, and leaders accept writes, only within the lease;
 //! - a leader without a quorum stays the leader, and keeps sending heartbeats;
 //! - a transfer stops writes and heartbeats, and is never cancelled;
-//! - responses wait for the disk, except those to heartbeats, and late responses to vote requests do not count;
+//! - responses wait for the disk, except those to heartbeats;
 //! - voters change by joint consensus, once the leader has committed an entry of its term.
 
 mod election;

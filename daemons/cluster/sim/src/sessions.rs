@@ -1,10 +1,11 @@
 //! Model of the waits for sessions. User and push workers need a snapshot from the gateway of every node that is up,
-//! and wait for it without a time limit.
+//! and report a gateway that keeps them waiting.
 //!
 //! A push worker has the real tracker, but no links: a snapshot arrives as soon as its link could open. The receivers
 //! of a message are in the shard of its channel.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use wk_cluster_peer::processes::is_gateway;
 use wk_link::gateways::{GatewayIncarnation, GatewayTracker};
@@ -14,7 +15,7 @@ use crate::node::Node;
 use crate::process::Pid;
 use crate::roles::{Role, USER};
 use crate::scenario::Fault;
-use crate::simulator::{Simulator, Time};
+use crate::simulator::{Simulator, micros};
 
 pub(crate) const PUSH: Daemon = Daemon::Worker(Pool::Push);
 
@@ -79,16 +80,31 @@ impl Simulator {
                 }
             }
         }
-        for ((worker, gateway), since) in &waits {
-            self.on_missing_snapshot(worker.node, gateway.node, self.now - since);
+        if !self.committed.members.is_down(id) {
+            for ((_, gateway), since) in &waits {
+                self.record_snapshot_wait(gateway.node, self.now - since);
+            }
         }
         self.node_mut(id).snapshot_waits = waits;
+        self.report_overdue_gateways(id);
     }
 
-    /// Called repeatedly while a worker on `worker_node` lacks the snapshot of the gateway on `gateway_node`.
-    fn on_missing_snapshot(&mut self, worker_node: NodeId, gateway_node: NodeId, waited: Time) {
-        if !self.committed.members.is_down(worker_node) {
-            self.record_snapshot_wait(gateway_node, waited);
+    fn report_overdue_gateways(&mut self, id: NodeId) {
+        let now = Duration::from_micros(self.now);
+        let node = self.node_mut(id);
+        let mut overdue = Vec::new();
+        if let Some(worker) = &mut node.push_worker {
+            overdue.extend(worker.gateways.overdue_gateways(now));
+        }
+        if let Some(process) = node.processes.get_mut(&USER)
+            && let Role::UserWorker(worker) = &mut process.role
+        {
+            overdue.extend(worker.gateways.overdue_gateways(now));
+        }
+        if node.members.has_shards(id) {
+            for (gateway, waited) in overdue {
+                self.report_link_failure(id, gateway.node(), micros(waited));
+            }
         }
     }
 

@@ -158,6 +158,24 @@ fn pauses_of_a_node_that_commits_in_bursts_add_up() {
 }
 
 #[test]
+fn late_responses_stall_a_node_only_if_they_are_frequent() {
+    let stalls = |interval: Duration| {
+        let mut cluster = Cluster::new();
+        let mut has_stalled = false;
+        for _ in 0..10 {
+            for (others, duration) in [([&[2][..], &[1]], Duration::ZERO), ([&[2, 3], &[1, 3]], interval)] {
+                cluster.seen.state_mut(1).responsive = others[0].to_vec();
+                cluster.seen.state_mut(2).responsive = others[1].to_vec();
+                has_stalled |= cluster.run(duration).stalled_nodes.contains(&NodeId(3));
+            }
+        }
+        has_stalled
+    };
+    assert!(stalls(SECOND));
+    assert!(!stalls(6 * SECOND));
+}
+
+#[test]
 fn cpu_shortage_names_the_cause_and_exempts_no_node() {
     let mut cluster = Cluster::new();
     cluster.seen.state_mut(3).cpu_delay_ms = 300;

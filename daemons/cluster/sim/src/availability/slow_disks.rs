@@ -1,12 +1,31 @@
 //! The part of the rule about slow disks on all nodes: a drain ends, and no node is evicted for its disk.
+//!
+//! A planned move of a shard ends with an election, which takes longer than the deadline of a SEND. So the shard gets
+//! the usual time for a recovery after the move.
 
 use wk_types::NodeId;
 
-use crate::outcome::Violation;
+use super::RECOVERY_TIMEOUT;
+use crate::outcome::{Service, Violation};
 use crate::scenario::Fault;
 use crate::simulator::Simulator;
 
 impl Simulator {
+    /// Call it at intervals.
+    pub(super) fn record_planned_moves(&mut self) {
+        if !self.availability.has_slow_disks {
+            return;
+        }
+        let map = self.committed.map();
+        for pool in &map.pools {
+            for (shard, (owner, next)) in (0..).zip(pool.nodes.iter().zip(&pool.next_nodes)) {
+                if owner != next && !map.is_down(*owner) {
+                    self.availability.later_deadlines.insert(Service::Shard(shard), self.now + RECOVERY_TIMEOUT);
+                }
+            }
+        }
+    }
+
     pub(super) fn check_drains(&mut self) {
         let is_other_fault = |fault: Fault| !matches!(fault, Fault::SlowDisks(_) | Fault::Drain(_));
         if !self.availability.has_slow_disks || self.scenario.all_faults().any(is_other_fault) {

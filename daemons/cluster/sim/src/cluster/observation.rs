@@ -94,7 +94,6 @@ impl Simulator {
             ..with_processes
         };
         let mut state = daemon.tracker.add_links_to(self.instant(), node.members.clone(), state);
-        state.has_tunnel_backlog = self.has_tunnel_backlog(id);
         if !self.scenario.relays_members {
             state.relayed_members.clear();
         }

@@ -62,12 +62,6 @@ impl Simulator {
         }
     }
 
-    /// Nobody dials a node that is down.
-    pub(super) fn has_tunnel_backlog(&self, id: NodeId) -> bool {
-        self.active_faults.iter().any(|fault| matches!(fault, Fault::SlowHandshakes(node, _) if *node == id))
-            && !self.committed.members.is_down(id)
-    }
-
     fn probe_tunnel(&mut self, from: NodeId, to: NodeId, failing_since: Time) {
         let started = self.now;
         self.schedule_in_daemon(from, micros(PEER_HANDSHAKE_TIMEOUT), move |sim| {

@@ -5,10 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use wk_types::NodeId;
 
 use super::{Io, LogId, Message, Payload, Replica, State};
-use crate::simulator::{MS, Time};
-
-/// Three quarters of the default of `raft.electionMin`.
-const VOTE_TIMEOUT: Time = 562 * MS;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
@@ -23,7 +19,6 @@ pub(crate) struct VoteRequest {
     kind: Kind,
     term: u64,
     last: LogId,
-    sent_at: Time,
 }
 
 impl Replica {
@@ -65,7 +60,7 @@ impl Replica {
     }
 
     fn request_votes(&self, io: &mut Io<'_>, kind: Kind, term: u64) {
-        let request = VoteRequest { kind, term, last: self.last_log_id(), sent_at: self.durable_at.max(io.now) };
+        let request = VoteRequest { kind, term, last: self.last_log_id() };
         self.other_voters().for_each(|id| self.send_when_durable(io, id, Message::VoteRequest(request)));
     }
 
@@ -90,7 +85,7 @@ impl Replica {
         term: u64,
         is_granted: bool,
     ) {
-        if io.now > request.sent_at + VOTE_TIMEOUT || self.is_leader() {
+        if self.is_leader() {
             return;
         }
         if !is_granted {

@@ -452,7 +452,8 @@ impl Planner {
     /// only if there is no better one.
     fn drawbacks(&self, map: &ShardMap, view: &ClusterView<'_>, node: &NodeReport) -> (bool, bool, bool) {
         let is_new = map.owned_shard_count(node.id) == 0
-            && (node.is_stalled || self.fitness_age(node.id, view.now) < self.delays.stable_after);
+            && (self.returns.has_just_stalled(view.now, node)
+                || self.fitness_age(node.id, view.now) < self.delays.stable_after);
         (node.has_other_settings, node.lacks_cpu, is_new)
     }
 }

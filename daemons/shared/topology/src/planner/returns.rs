@@ -13,6 +13,8 @@ use super::{Cause, NodeReport};
 
 /// Time for which a slow node stays down.
 pub const RETURN_BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(1_800));
+/// Time without shards for a node that has stalled. Its fault may show only while it has some.
+const STALL_BACKOFF: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_secs(1_800));
 
 #[derive(Debug, Default)]
 pub(super) struct ReturnDelays(BTreeMap<NodeId, History>);
@@ -23,6 +25,7 @@ struct History {
     /// Number of recent evictions for slowness.
     count: u32,
     delayed_until: Duration,
+    no_shards_until: Duration,
 }
 
 /// A node that is down has the incarnation that its cluster daemon had at the eviction.
@@ -51,7 +54,14 @@ impl ReturnDelays {
             history.count = if is_forgotten { 1 } else { history.count.saturating_add(1) };
             history.delayed_until = now + RETURN_BACKOFF.delay_after(history.count);
             history.phase = Phase::Delayed(node.incarnation);
+            if node.cause == Some(Cause::Stalled) {
+                history.no_shards_until = now + STALL_BACKOFF.delay_after(history.count);
+            }
         }
+    }
+
+    pub(super) fn has_just_stalled(&self, now: Duration, node: &NodeReport) -> bool {
+        node.is_stalled || self.0.get(&node.id).is_some_and(|history| now < history.no_shards_until)
     }
 
     pub(super) fn is_delayed(&self, now: Duration, node: &NodeReport) -> bool {

@@ -61,6 +61,8 @@ fn all_kinds_of_slowness_share_one_delay() {
     cluster.seconds_until_return();
     assert_eq!(cluster.evict_third(|cluster| cluster.node(3).is_stalled = true), Some(Cause::Stalled));
     assert_eq!(cluster.seconds_until_return(), 19, "it was marked as down a second ago");
+    assert_eq!(cluster.wait(69 * SECOND).settle().counts(), [8, 8, 0]);
+    assert_eq!(cluster.wait(SECOND).settle().counts(), [5, 6, 5]);
     let cause = cluster.evict_third(|cluster| {
         cluster.node(3).is_lost = true;
         cluster.node(3).lacks_cpu = true;

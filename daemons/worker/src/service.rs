@@ -296,6 +296,7 @@ impl WorkerContext {
 
     fn spawn_event_loop<P: PoolHandler>(
         &self,
+        instance: InstanceName,
         inbox: Arc<Inbox<P::Control>>,
         state: Arc<PoolState>,
         counters: [IntCounter; 2],
@@ -303,6 +304,7 @@ impl WorkerContext {
     ) -> JoinHandle<()> {
         let [items_total, poisoned_total] = counters;
         let event_loop = EventLoop {
+            instance,
             epoch_acker: self.table.epoch_acker(),
             inbox,
             table: self.table.clone(),
@@ -342,7 +344,7 @@ impl WorkerContext {
             state: Arc::clone(&state),
             metrics,
         };
-        let task = self.spawn_event_loop(Arc::clone(&inbox), Arc::clone(&state), counters, pool);
+        let task = self.spawn_event_loop(instance, Arc::clone(&inbox), Arc::clone(&state), counters, pool);
         let cluster = self.cluster.clone();
         let table = self.table.clone();
         let pending_updates = self.start_pending_updates(instance, change_tracker.clone());
@@ -402,7 +404,7 @@ impl WorkerContext {
             fault_injector: self.fault_injector(Pool::Channel),
             background: channel::executor::BackgroundState::default(),
         };
-        let task = self.spawn_event_loop(Arc::clone(&inbox), Arc::clone(&state), counters, pool);
+        let task = self.spawn_event_loop(instance, Arc::clone(&inbox), Arc::clone(&state), counters, pool);
         let pending_updates = self.start_pending_updates(instance, change_tracker);
         let rebuild = RebuildJob::new(pending_updates.clone(), self.config.whitelist_off_of_person);
         self.spawn_until_stop(rebuild.clone().run(table));
@@ -444,7 +446,7 @@ impl WorkerContext {
             ticks: 0,
             jitter_seed: RandomState::new(),
         };
-        let task = self.spawn_event_loop(Arc::clone(&inbox), Arc::clone(&state), counters, pool);
+        let task = self.spawn_event_loop(instance, Arc::clone(&inbox), Arc::clone(&state), counters, pool);
         let links = LinkServer::with_previous_exit(instance, self.incarnation, inbox, last_exit);
         RunningPool { instance, routes: Routes::default(), links, state, task }
     }

@@ -21,6 +21,7 @@ use super::retry::RetryPolicy;
 use crate::clock::now;
 use crate::event_loop::{PendingCalls, PoolHandler};
 use crate::fault::{FaultInjector, InjectedBug};
+use crate::gateways::GatewayTracker;
 use crate::limits::{DRAIN_TIMEOUT, PROPOSE_COMMANDS_MAX, TICK_INTERVAL};
 use crate::metrics::PushMetrics;
 use crate::moves::is_planned_move;
@@ -165,6 +166,10 @@ impl PoolHandler for PushPool {
 
     fn has_more_work(&self) -> bool {
         self.worker.has_yielded()
+    }
+
+    fn gateways(&mut self) -> Option<&mut GatewayTracker> {
+        Some(&mut self.worker.gateways)
     }
 
     fn is_ready(&self) -> bool {

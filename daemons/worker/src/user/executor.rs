@@ -25,6 +25,7 @@ use super::output::Links;
 use crate::changes::tracker::ChangeTracker;
 use crate::clock::now;
 use crate::event_loop::{PendingCalls, PoolHandler};
+use crate::gateways::GatewayTracker;
 use crate::metrics::UserMetrics;
 use crate::moves::recovered_buckets;
 use crate::peers::Peers;
@@ -215,6 +216,10 @@ impl PoolHandler for UserPool {
             let cluster = self.cluster.clone();
             calls.push(Box::pin(async move { Reply::Lookup(request_id, lookup(&cluster, queries).await) }));
         }
+    }
+
+    fn gateways(&mut self) -> Option<&mut GatewayTracker> {
+        Some(&mut self.worker.gateways)
     }
 
     fn is_ready(&self) -> bool {

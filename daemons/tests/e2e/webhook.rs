@@ -242,7 +242,13 @@ async fn waiting_notices_survive_a_restart_and_their_loss_in_a_crash_raises_an_a
             Ok((written.count() == 2).then_some(()))
         })
         .await?;
-        node.wkctl_ok(&["restart", "worker.push"]).await?;
+        // `wkctl restart` would wait for the api, which a worker needs to become ready.
+        let before = node.instance("worker.push@0").await?.generation;
+        node.signal("worker.push@0", Signal::SIGTERM).await?;
+        wait_until("the next push worker", async || {
+            Ok((node.instance("worker.push@0").await?.generation > before).then_some(()))
+        })
+        .await?;
         node.signal("worker.user@0", Signal::SIGKILL).await?;
         std::fs::write(&fault_file, "")?;
         node.wkctl_ok(&["start", "api"]).await?;

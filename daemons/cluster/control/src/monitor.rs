@@ -134,11 +134,11 @@ impl HealthMonitor {
         let Some((applied, last)) = indexes else { return false };
         let progress = self.progress.entry(group).or_insert(CommitProgress::new(seen.now, applied));
         let is_in_time = progress.update(seen.now, applied, last);
-        // An idle moment is no recovery while the next message would wait for the same disk. The node group is exempt:
+        // An idle moment is no recovery while the next message would wait for the same node. The node group is exempt:
         // the planner waits for it, so nothing would end its idle time.
-        let awaits_disk =
+        let awaits_follower =
             group != NODE_GROUP && progress.was_just_late(seen.now) && needs_slow_follower(seen, voters, preferred);
-        is_in_time && !awaits_disk
+        is_in_time && !awaits_follower
     }
 
     /// Hides short pauses, such as those of elections and moves. Two causes have had their own timeouts.
@@ -153,13 +153,14 @@ impl HealthMonitor {
     }
 }
 
-/// Whether a leader has no quorum without a follower whose disk is slow or stuck.
+/// Whether a leader has no quorum without a follower whose disk is slow or stuck, or that is starved.
 fn needs_slow_follower(seen: &Observation, voters: &[NodeId], leader: NodeId) -> bool {
-    voters.iter().filter(|id| **id == leader || has_fast_disk(seen, **id)).count() <= voters.len() / 2
+    voters.iter().filter(|id| **id == leader || is_fast_follower(seen, **id)).count() <= voters.len() / 2
 }
 
-fn has_fast_disk(seen: &Observation, id: NodeId) -> bool {
+fn is_fast_follower(seen: &Observation, id: NodeId) -> bool {
     seen.current_state(id).is_some_and(|state| slow_sync_time(state).is_none() && state.cannot_store.is_empty())
+        && seen.cpu_supply(id) != CpuSupply::OwnShortage
 }
 
 /// Links that do not open between nodes that are up, by both ends: one cannot send, and the other waits for it.
@@ -299,7 +300,7 @@ impl Round<'_> {
         // A group without a quorum says nothing about the node that should lead it.
         let candidates: Vec<(&GroupId, &NodeId)> =
             self.stopped_groups.iter().filter(|(group, _)| self.missing_quorum(**group).is_none()).collect();
-        // Neither does one that waits for the disk of a follower.
+        // Neither does one that waits for a follower.
         let unexplained = candidates
             .iter()
             .copied()

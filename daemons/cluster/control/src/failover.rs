@@ -99,7 +99,7 @@ impl FailoverController {
             Defects { cannot_store: true, .. } => format!("it cannot store: {}", seen.local_state.cannot_store),
             Defects { is_down: true, .. } => "it is marked as down".to_owned(),
             Defects { has_slow_disk: true, .. } => "its disk is much slower than the others".to_owned(),
-            Defects { is_drained: true, .. } => "it is drained".to_owned(),
+            Defects { is_drained: true, .. } if !moves_shards_first(seen) => "it is drained".to_owned(),
             Defects { has_wrong_clock: true, .. } => "its clock differs from all others".to_owned(),
             _ => return None,
         };
@@ -114,6 +114,12 @@ impl FailoverController {
         }
         Some(Action::StepDown(set_serving(&seen.members, next, true), reason))
     }
+}
+
+/// On slow disks, an election in the node group would delay the move of the shards by many seconds. After the move it
+/// runs at the same time as theirs.
+fn moves_shards_first(seen: &Observation) -> bool {
+    seen.members.shard_map().is_some() && seen.members.has_shards(seen.local_id) && seen.has_slow_syncs(seen.local_id)
 }
 
 impl<'a> Round<'a> {
@@ -147,6 +153,7 @@ impl<'a> Round<'a> {
 mod tests {
     use std::time::Duration;
 
+    use wk_cluster_state::cluster::members::{MemberChange, Members};
     use wk_cluster_state::group::channel_group_id;
     use wk_raft::{Follower, Role};
 
@@ -203,5 +210,22 @@ mod tests {
         };
         assert_eq!(delay_with_slow_disks(&[3]), 1);
         assert_eq!(delay_with_slow_disks(&[1, 2, 3]), 8);
+    }
+
+    #[test]
+    fn drained_serving_node_on_slow_disks_moves_its_shards_first() {
+        let steps_down = |sync_ms, owners: &[u16]| {
+            let mut members = Members::distributed_for_test(3, owners);
+            assert!(members.apply(MemberChange::Drain { node: NodeId(1), drained: true }));
+            let mut seen = Observation { members: members.into(), groups: Vec::new(), ..Observation::for_test() };
+            for id in 1..=3 {
+                seen.state_mut(id).progress.as_mut().unwrap().sync_ms = sync_ms;
+            }
+            let actions = FailoverController::default().step(&seen).actions;
+            actions.iter().any(|action| matches!(action, Action::StepDown(..)))
+        };
+        assert!(steps_down(2, &[1, 2, 3]));
+        assert!(!steps_down(700, &[1, 2, 3]));
+        assert!(steps_down(700, &[2, 2, 3]));
     }
 }

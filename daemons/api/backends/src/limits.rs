@@ -52,7 +52,8 @@ pub const SPOOL_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 pub const SPOOL_BYTES_MAX: u64 = 1 << 30;
 /// Notices in the queue between the links and the webhook tasks.
 pub const NOTICE_QUEUE_CAPACITY: usize = 65_536;
-/// Maximum bytes of notices in memory while the cluster cannot store them. Above it, the oldest are left to their workers.
+/// Maximum bytes of notices in memory while the cluster cannot store them. Above it, the oldest are left to their
+/// workers.
 pub const UNSPOOLED_BYTES_MAX: ScaledLimit = ScaledLimit::new(32 << 20).at_least(4 << 20);
 /// Users whose last `user.onlinestatus` event waits for its comparison with their connections. At this limit, further
 /// events wait in the spool.

@@ -99,8 +99,8 @@ impl TestCluster {
         Ok(())
     }
 
-    /// Freezes one daemon, while the cluster daemon stays fast. The supervisor is frozen too, because it would restart a
-    /// stopped daemon, but not a starved one.
+    /// Freezes one daemon, while the cluster daemon stays fast. The supervisor is frozen too, because it would restart
+    /// a stopped daemon, but not a starved one.
     pub(super) async fn freeze_daemon(&self, node: usize, name: &str) -> anyhow::Result<()> {
         let node = &self.nodes[node];
         let daemon = node.instance(name).await?.pid;

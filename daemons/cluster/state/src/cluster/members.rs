@@ -389,8 +389,8 @@ impl Members {
         };
         let are_members = named_nodes.iter().chain(&failed_node).all(|id| self.get(*id).is_some());
         let newly_down = failed_node.filter(|node| !self.is_down(*node));
-        let Some(map) = self.shard_map.as_mut().filter(|_| are_members) else { return false };
-        if !map.apply(epoch, change) {
+        let Some(map) = self.shard_map.as_mut() else { return false };
+        if !are_members || !map.apply(epoch, change) {
             return false;
         }
         for member in self.list.iter_mut().filter(|member| Some(member.id) == newly_down) {

@@ -64,7 +64,9 @@ pub(super) fn of_node(
     } else if is_reachable(node) && node.has_all_replicas && node.groups_missing == 0 {
         findings.push(Finding::new(Kind::RepairNeeded, id, None, DEBOUNCE));
     }
-    let loss = if let Some(cause) = cause.filter(|_| node.down) {
+    let loss = if node.down
+        && let Some(cause) = cause
+    {
         Some(reasons::event_node_lost_because(id, cause.describe()))
     } else if node.down || !is_reachable(node) {
         Some(match find_problem(status, id, &[TroubleKind::Away, TroubleKind::Cut, TroubleKind::Slow]) {

@@ -309,7 +309,8 @@ async fn lost_replica_is_replaced_by_new_node() -> anyhow::Result<()> {
     wait_spread(&first, &[1001], SHARD_COUNT).await?;
     ensure!(first.api().await?.history("ann", "g", 2).await?.len() == 2);
 
-    // The node is killed while only its log has the removal.
+    // Only the log of the killed node has the removal. If that entry is known to be committed, the next start fails.
+    // Otherwise the other node refuses it.
     first.wkctl_ok(&["nodes", "remove", "1003"]).await?;
     wait_removal_shown(&second).await?;
     second.kill_all().await?;
@@ -317,7 +318,7 @@ async fn lost_replica_is_replaced_by_new_node() -> anyhow::Result<()> {
     if second.wait_started().await? {
         return wait_removal_shown(&second).await;
     }
-    ensure!(second.wait_exit().await? == Some(78), "{}", second.log_tail());
+    ensure!(second.wait_exit().await? == Some(100), "{}", second.log_tail());
     ensure!(std::fs::read_to_string(second.dir().join("supervisor.out"))?.contains("it was removed"));
     Ok(())
 }

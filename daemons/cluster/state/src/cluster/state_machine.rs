@@ -352,6 +352,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn wait_for_member_ends_with_the_removal() {
+        let state = ClusterState::default();
+        state.set_layout(ClusterLayout::new("c", 4));
+        let mut context = std::task::Context::from_waker(std::task::Waker::noop());
+        let mut waiting = std::pin::pin!(state.wait_for_member(NodeId(3)));
+        assert!(waiting.as_mut().poll(&mut context).is_pending());
+        let mut members = Members::for_test(3);
+        assert!(members.apply(MemberChange::Leave(NodeId(3))));
+        state.set_members(members);
+        assert!(waiting.poll(&mut context).is_ready());
+    }
+
+    #[test]
     fn events_are_stored_once_and_the_oldest_are_dropped() {
         let dir = tempfile::tempdir().unwrap();
         let db = DataDb::open(dir.path(), &wk_store::Options::default()).unwrap();

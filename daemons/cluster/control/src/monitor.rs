@@ -141,11 +141,11 @@ impl HealthMonitor {
         is_in_time && !awaits_follower
     }
 
-    /// Hides short pauses, such as those of elections and moves. Two causes have had their own timeouts.
+    /// Hides short pauses, such as those of elections and moves. Three causes have had their own timeouts.
     fn debounce(&mut self, shard: u16, outage: Option<Outage>, elapsed: Duration) -> Option<Outage> {
         // A shard counts as stopped until it is first seen to work.
         let (pause, last_outage) = self.pauses.entry(shard).or_insert((FaultTime(OUTAGE_AFTER), None));
-        let certain_causes = [OutageCause::NoQuorum, OutageCause::CannotStore];
+        let certain_causes = [OutageCause::NoQuorum, OutageCause::CannotStore, OutageCause::NoConnection];
         let is_certain = outage.as_ref().is_some_and(|outage| certain_causes.contains(&outage.cause));
         let has_lasted = pause.advance(outage.is_some(), elapsed, OUTAGE_AFTER);
         *last_outage = outage.or(last_outage.take());
@@ -153,9 +153,10 @@ impl HealthMonitor {
     }
 }
 
-/// Whether a leader has no quorum without a follower whose disk is slow or stuck, or that is starved.
+/// Whether a leader has no quorum without a follower whose disk or link is slow, or that is starved.
 fn needs_slow_follower(seen: &Observation, voters: &[NodeId], leader: NodeId) -> bool {
-    voters.iter().filter(|id| **id == leader || is_fast_follower(seen, **id)).count() <= voters.len() / 2
+    let is_fast = |id| is_fast_follower(seen, id) && !seen.reports_high_latency(leader, id);
+    voters.iter().filter(|id| **id == leader || is_fast(**id)).count() <= voters.len() / 2
 }
 
 fn is_fast_follower(seen: &Observation, id: NodeId) -> bool {

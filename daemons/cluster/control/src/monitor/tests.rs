@@ -232,8 +232,7 @@ fn link_that_does_not_open_stops_the_shards_of_both_ends() {
     cluster.seen.state_mut(2).tunnel_faults = vec![fault(3, false)];
     assert_eq!(cluster.run(10 * SECOND).outages, [None, None, None], "the open links still work");
     cluster.seen.state_mut(2).tunnel_faults = vec![fault(3, true)];
-    assert_eq!(cluster.run(2 * SECOND).outages, [None, None, None], "one of them may be marked as down meanwhile");
-    assert_eq!(cluster.run(2 * SECOND).outages, [None, between([2, 3]), between([2, 3])]);
+    assert_eq!(cluster.run(Duration::ZERO).outages, [None, between([2, 3]), between([2, 3])]);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 
 use wk_types::NodeId;
 
-use super::{Cause, ClusterView, NodeReport};
+use super::{Cause, ClusterView, Fitness, NodeReport};
 use crate::shard_map::ShardMap;
 
 /// Quality of a mesh. The greatest is the best, and the first field that differs decides.
@@ -33,6 +33,10 @@ struct Rank {
 /// Whether the processes of two nodes cannot work together.
 pub fn has_any_fault(node: &NodeReport, other: &NodeReport) -> bool {
     has_link_fault(node, other) || node.faulty_tunnels.contains(&other.id) || other.faulty_tunnels.contains(&node.id)
+}
+
+fn is_slow(node: &NodeReport) -> bool {
+    node.lacks_cpu || node.is_stalled || node.fitness == Fitness::SlowDisk
 }
 
 fn has_link_fault(node: &NodeReport, other: &NodeReport) -> bool {
@@ -98,7 +102,7 @@ fn rank(map: &ShardMap, view: &ClusterView<'_>, candidates: &[&NodeReport], mesh
         up_count: ids.iter().filter(|id| !map.is_down(**id)).count(),
         node_count: ids.len(),
         suspect_links: count_reports(mesh, |node| &node.suspect_links),
-        slow_nodes: Reverse(mesh.iter().filter(|node| node.lacks_cpu || node.is_stalled).count()),
+        slow_nodes: Reverse(mesh.iter().filter(|node| is_slow(node)).count()),
         tunnel_reports: count_reports(candidates, |node| &node.faulty_tunnels),
         has_serving_node: ids.contains(&view.serving_node),
         link_reports: count_reports(candidates, |node| &node.faulty_links),

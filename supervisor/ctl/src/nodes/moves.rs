@@ -32,6 +32,7 @@ pub(super) async fn drain(
 ) -> Result<String, Failure> {
     call(client.drain(DrainRequest { node: id, drained: true })).await?;
     let started_at = Instant::now();
+    let mut failover_due_at = started_at + FAILOVER_TIMEOUT;
     let mut progress = MoveProgress::new("shards", id, output);
     let mut was_down = false;
     loop {
@@ -42,7 +43,11 @@ pub(super) async fn drain(
             let failover = if was_down { ". Its shards have failed over, so its clients had to reconnect" } else { "" };
             return Ok(drained_message(&reply, id) + failover);
         }
-        if reply.serving_node == id && started_at.elapsed() > FAILOVER_TIMEOUT {
+        // With a slow disk, the shards move before the serving role.
+        if count > 0 && reply.nodes.iter().any(|node| node.id == id && node.slow_disk) {
+            failover_due_at = Instant::now() + FAILOVER_TIMEOUT;
+        }
+        if reply.serving_node == id && Instant::now() > failover_due_at {
             let text = format!("node {id} keeps serving until another node has caught up: see `wkctl nodes`");
             return Err(Failure::new(Exit::Temporary, text));
         }

@@ -25,6 +25,7 @@ use xtask::steps::print_status;
 use super::Bench;
 use super::cluster::{API_PORT, BenchCluster, ClusterNode, ClusterSize, DEFAULT_SHARDS, TCP_PORT, interrupt_flag};
 use super::http::HttpClient;
+use super::startup::sleep;
 
 pub(super) const SIZE: ClusterSize = ClusterSize { nodes: 4, replication_factor: 3, shards: DEFAULT_SHARDS };
 /// The delay keeps the pauses of the failover apart from those of the copying.
@@ -32,6 +33,8 @@ const ENV: &[(&str, &str)] = &[("WK_CLUSTER_REPLACEAFTER", "10s")];
 /// Groups in each shard that are filled in parallel.
 const FILL_GROUPS: usize = 4;
 const FILL_PAYLOAD_BYTES: usize = 30_000;
+/// Time between two messages of a group. All nodes share one disk, which a faster fill would overload.
+const FILL_INTERVAL: Duration = Duration::from_millis(110);
 /// Number of random payloads that the fill repeats. Together they are much larger than a compressed block.
 const FILL_PAYLOADS: usize = 100;
 /// Mean time between two messages of a user.
@@ -105,12 +108,18 @@ fn fill_group<'a>(
     api.post_with_retry("/channel", &json!({"channel_id": group, "channel_type": 2, "subscribers": ["filler"]}))?;
     for payload in payloads {
         let body = format!(r#"{{"from_uid":"filler","channel_id":"{group}","channel_type":2,"payload":"{payload}"}}"#);
-        // The nodes refuse messages while their compactions are behind.
+        let started = Instant::now();
+        // The nodes refuse messages while their compactions are behind, and close connections if that lasts.
         cluster.wait_with(POLLER, || {
-            let response: Value = serde_json::from_str(&api.post_text("/message/send", &body)?)?;
+            let result = api.post_text("/message/send", &body);
+            if result.is_err() {
+                api = HttpClient::connect(&node.address(API_PORT))?;
+            }
+            let response: Value = serde_json::from_str(&result?)?;
             ensure!(response["reason"] == 1, "{response}");
             Ok(())
         })?;
+        sleep(FILL_INTERVAL.saturating_sub(started.elapsed()));
     }
     Ok(())
 }

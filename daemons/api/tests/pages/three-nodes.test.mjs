@@ -196,8 +196,18 @@ test('a node that does not answer is named, and the others are still shown', asy
   await page.locator('.lane-names > div', { hasText: /Node 3\s*lost/ }).waitFor();
   await page.locator('.lanes .bar.bad').first().waitFor();
   for (const hasText of ['Node 3 was lost', '3/worker.push@0']) await page.getByRole('listitem').filter({ hasText }).first().waitFor();
+  // The others dial the frozen node again only when its receive buffer is full, and the kernel chooses that size.
+  const payload = Buffer.alloc(30_000, 'x').toString('base64');
+  let fillerCount = 0;
+  await until(async () => {
+    for (let n = 0; n < 16; n += 1) {
+      fillerCount += 1;
+      await nodes[0].call('/message/send', { from_uid: 'filler', channel_id: `filler${fillerCount}`, channel_type: 1, payload });
+    }
+    return (await nodes[0].wkctl('nodes', '-o', 'json')).includes('no answer within 3 s');
+  }, 'a failed connection attempt');
   const chinese = await visit(t, nodes[1], '/web/cluster', { zh: true });
-  await chinese.getByText('3 秒内没有应答').first().waitFor();
+  await reloadUntilVisible(chinese, chinese.getByText('3 秒内没有应答'));
   await checkLayouts(t, 'unreachable', { overview: '/web/', cluster: '/web/cluster', processes: '/web/processes' });
 });
 

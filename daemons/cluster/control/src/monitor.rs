@@ -301,7 +301,7 @@ impl Round<'_> {
         // A group without a quorum says nothing about the node that should lead it.
         let candidates: Vec<(&GroupId, &NodeId)> =
             self.stopped_groups.iter().filter(|(group, _)| self.missing_quorum(**group).is_none()).collect();
-        // Neither does one that waits for a follower.
+        // Neither does one that needs a slow follower.
         let unexplained = candidates
             .iter()
             .copied()

@@ -28,7 +28,7 @@ use step_down::StepDown;
 #[derive(Debug)]
 pub struct PlacementController {
     started: Instant,
-    /// A later round shows that this process has stalled.
+    /// If the next round begins after this time, this process has stalled.
     next_round_by: Instant,
     paused_until: Instant,
     planner: Planner,

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use wk_types::Incarnation;
 use wk_types::limits::{REMOTE_LINK_FAULT_AFTER, REMOTE_LINK_REPORT_INTERVAL};
 
-/// Failed attempts in a row.
+/// Checks in a row that have found no answer.
 #[derive(Debug, Default)]
 pub(super) enum DialFailures {
     #[default]

@@ -119,7 +119,7 @@ fn is_ready_remote_link(shared: &Shared, link: &Link) -> bool {
         && [sender, receiver].iter().all(|row| row.is_some_and(|row| row.state == RowState::Ready))
 }
 
-/// Records that a request of the time `started` has no answer, and reports a receiver that keeps this link waiting.
+/// Records a Hello or ping that has had no answer since `started`. Reports the receiver if that lasts.
 fn record_no_answer(shared: &Shared, link: &Link, row: &InstanceRow, started: Instant, failures: &mut DialFailures) {
     if !is_ready_remote_link(shared, link) {
         *failures = DialFailures::None;
@@ -248,9 +248,8 @@ fn waits_for_remote_worker(shared: &Shared, link: &Link) -> bool {
     !link.addr.is_local() && matches!(shared.config.target, Daemon::Worker(_)) && !link.outbox.lock().is_empty()
 }
 
-/// Reports a local process that makes no progress, or a slow network to another node. Stalls of remote processes are
-/// left to their own supervisor. The report is sent by a separate task, so that a daemon that does not answer cannot
-/// block the link.
+/// Reports a local process that makes no progress, or a slow network to another node. The report is sent by a separate
+/// task, so that a daemon that does not answer cannot block the link.
 fn spawn_stall_report(shared: &Shared, link: &Link, incarnation: Incarnation, stalled_for: Duration) -> JoinHandle<()> {
     let table = shared.table.clone();
     let name = shared.receiver_name(link);

@@ -301,7 +301,9 @@ pub(super) async fn request_join(
     request: pb::JoinRequest,
 ) -> Result<pb::JoinReply, HandshakeError> {
     let mut conn = shared.connect(address, None, Purpose::Join).await?;
-    let request = pb::JoinRequest { address: shared.advertised_address(&mut conn), ..request };
+    // A member only asks a question, perhaps from links that have no lasting address.
+    let address = if request.former_id == 0 { shared.advertised_address(&mut conn) } else { String::new() };
+    let request = pb::JoinRequest { address, ..request };
     frame::write(
         &mut conn,
         &Frame { kind: KIND_JOIN, stream_id: 0, group: GroupId(0), body: request.encode_to_vec().into() },

@@ -23,8 +23,8 @@ use crate::refusal::RefusedItem;
 use crate::routes::{ResponseValidity, Routes, WaitingItem};
 
 mod dial;
-mod dial_failures;
 mod expiry;
+mod failed_checks;
 mod handover;
 mod lag;
 mod moves;

@@ -15,7 +15,7 @@ use wk_types::limits::LINK_STALL_TIMEOUT;
 use wk_types::{Daemon, Incarnation, ProcessAddr};
 
 use super::dial::{self, OpenStream};
-use super::dial_failures::DialFailures;
+use super::failed_checks::FailedChecks;
 use super::lag::LagDetector;
 use super::{Link, PoisonedItem, Shared};
 use crate::inbox::Acks;
@@ -46,7 +46,7 @@ pub(super) async fn run_link(shared: Arc<Shared>, link: Arc<Link>) {
     let mut table = shared.table.clone();
     let target = shared.config.target;
     let mut lag_detector = LagDetector::default();
-    let mut failures = DialFailures::default();
+    let mut failures = FailedChecks::default();
     loop {
         let Some(row) = active_row(&table.get(), target, link.addr) else {
             tokio::select! {
@@ -57,7 +57,7 @@ pub(super) async fn run_link(shared: Arc<Shared>, link: Arc<Link>) {
         };
         let attempt = async {
             let stream = open_stream(&shared, &link, &row, &mut failures).await?;
-            failures = DialFailures::None;
+            failures = FailedChecks::None;
             run_stream(&shared, &link, &row, stream, &mut lag_detector).await
         };
         let Some(result) = shared.stop.run_until_cancelled(attempt).await else { return };
@@ -79,7 +79,7 @@ async fn open_stream(
     shared: &Shared,
     link: &Link,
     row: &InstanceRow,
-    failures: &mut DialFailures,
+    failures: &mut FailedChecks,
 ) -> Result<OpenStream, StreamError> {
     let hello = pb::Hello {
         sender: shared.config.instance.to_string(),
@@ -120,9 +120,9 @@ fn is_ready_remote_link(shared: &Shared, link: &Link) -> bool {
 }
 
 /// Records a Hello or ping that has had no answer since `started`. Reports the receiver if that lasts.
-fn record_no_answer(shared: &Shared, link: &Link, row: &InstanceRow, started: Instant, failures: &mut DialFailures) {
+fn record_no_answer(shared: &Shared, link: &Link, row: &InstanceRow, started: Instant, failures: &mut FailedChecks) {
     if !is_ready_remote_link(shared, link) {
-        *failures = DialFailures::None;
+        *failures = FailedChecks::None;
     } else if let Some(duration) = failures.record(row.incarnation, started, Instant::now()) {
         let table = shared.table.clone();
         let receiver = shared.receiver_name(link);
@@ -184,7 +184,7 @@ async fn run_stream(
     let mut stall_detector = StallDetector::new(link);
     let mut shrink_timer = ShrinkTimer::new(monotonic_ms());
     let mut delay_until = tokio::time::Instant::now();
-    let mut failures = DialFailures::default();
+    let mut failures = FailedChecks::default();
     let mut pinged_at: Option<Instant> = None;
     let mut stall_report: Option<JoinHandle<()>> = None;
     let mut table = shared.table.clone();
@@ -208,7 +208,7 @@ async fn run_stream(
             },
             message = reader.message() => {
                 pinged_at = None;
-                failures = DialFailures::None;
+                failures = FailedChecks::None;
                 match message?.ok_or(StreamError::Closed)?.message {
                     Some(pb::down::Message::Report(acks)) => on_acks(shared, link, acks),
                     Some(pb::down::Message::Pong(_)) => link.last_receiver.lock().has_preamble = true,

@@ -7,7 +7,7 @@ use wk_types::limits::{REMOTE_LINK_FAULT_AFTER, REMOTE_LINK_REPORT_INTERVAL};
 
 /// Checks in a row that have found no answer.
 #[derive(Debug, Default)]
-pub(super) enum DialFailures {
+pub(super) enum FailedChecks {
     #[default]
     None,
     Failing {
@@ -17,7 +17,7 @@ pub(super) enum DialFailures {
     },
 }
 
-impl DialFailures {
+impl FailedChecks {
     /// Records a failed attempt. Returns the time for which all have failed, if a report is due. The first failure is
     /// never reported, because this process may have been frozen.
     pub(super) fn record(&mut self, incarnation: Incarnation, started: Instant, now: Instant) -> Option<Duration> {
@@ -46,7 +46,7 @@ mod tests {
     fn lasting_failures_with_one_receiver_are_reported_once_a_second() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        let mut failures = DialFailures::default();
+        let mut failures = FailedChecks::default();
         assert_eq!(failures.record(1, at(0), at(9_000)), None, "a single attempt");
         assert_eq!(failures.record(2, at(9_000), at(9_010)), None, "the receiver has restarted");
         assert_eq!(failures.record(2, at(9_020), at(13_000)), None);

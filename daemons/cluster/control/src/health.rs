@@ -21,6 +21,8 @@ pub struct Health {
     pub stalled_nodes: BTreeSet<NodeId>,
     /// Nodes whose disks have been much slower than most others for [`crate::limits::SLOW_DISK_TIMEOUT`].
     pub slow_disk_nodes: BTreeSet<NodeId>,
+    /// Nodes that have not applied what another one had applied [`crate::limits::STALL_TIMEOUT`] ago.
+    pub lagging_nodes: BTreeSet<NodeId>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

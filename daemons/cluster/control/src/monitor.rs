@@ -9,6 +9,7 @@
 
 mod commit_progress;
 mod fault_time;
+mod past_indexes;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,12 +26,13 @@ use crate::health::{Health, Outage};
 use crate::latency::{is_suspect_link, slow_sync_time};
 use crate::limits::{
     ELECTION_WRITES, LATE_RESPONSE_TTL, NO_QUORUM_TIMEOUT, NODE_GROUP_TIMEOUT, OUTAGE_AFTER, PROCESS_STALL_THRESHOLD,
-    SLOW_DISK_TIMEOUT, STALL_TIMEOUT,
+    SLOW_DISK_TIMEOUT, SLOW_SYNC_THRESHOLD, STALL_TIMEOUT,
 };
 use crate::observation::Observation;
 
 use commit_progress::CommitProgress;
 use fault_time::{FaultTime, NodeFaults, Recovery};
+use past_indexes::PastIndexes;
 
 /// Runs on every node, so that a new leader of the node group need not start its timers again.
 #[derive(Debug, Default)]
@@ -51,6 +53,7 @@ pub struct HealthMonitor {
     /// Nodes that have just responded late, and when.
     late_at: BTreeMap<NodeId, Instant>,
     slow_disks: NodeFaults,
+    past_indexes: PastIndexes,
 }
 
 /// An observation, with the conclusions that one round draws from it.
@@ -106,7 +109,9 @@ impl HealthMonitor {
         let outages: Vec<_> = (0..seen.shard_count).map(|shard| round.outage(shard).or(common.clone())).collect();
         let stopped_shards = self.stopped_shards(&round, &outages, elapsed);
         let outages = (0..).zip(outages).map(|(shard, outage)| self.debounce(shard, outage, elapsed));
-        Health { outages: outages.collect(), stopped_shards, stopped_serving_term, stalled_nodes, slow_disk_nodes }
+        let outages = outages.collect();
+        let lagging_nodes = self.past_indexes.lagging_nodes(seen);
+        Health { outages, stopped_shards, stopped_serving_term, stalled_nodes, slow_disk_nodes, lagging_nodes }
     }
 
     /// Without a quorum in the node group, this node may be the one that is cut off, and all shards wait together.
@@ -131,14 +136,18 @@ impl HealthMonitor {
         if indexes.is_none() && is_slot_group {
             indexes = seen.members.list().iter().find_map(|member| reported_leader_indexes(seen, member.id, group));
         }
+        let progress = self.progress.entry(group).or_insert(CommitProgress::new(seen.now));
         let Some((applied, last)) = indexes else { return false };
-        let progress = self.progress.entry(group).or_insert(CommitProgress::new(seen.now, applied));
-        let is_in_time = progress.update(seen.now, applied, last);
-        // An idle moment is no recovery while the next message would wait for the same node. The node group is exempt:
-        // the planner waits for it, so nothing would end its idle time.
-        let awaits_follower =
-            group != NODE_GROUP && progress.was_just_late(seen.now) && needs_slow_follower(seen, voters, preferred);
-        is_in_time && !awaits_follower
+        let late_after = OUTAGE_AFTER.min(SLOW_SYNC_THRESHOLD + seen.write_time());
+        let is_in_time = progress.update(seen.now, applied, last, late_after);
+        // An idle moment is no recovery while the next message would wait for the same node. A long one is, unless
+        // the syncs of that node are still late. The node group is exempt: the planner waits for it, so nothing would
+        // end its idle time.
+        let Some(late_at) = progress.late_at().filter(|_| group != NODE_GROUP) else { return is_in_time };
+        let mut sync_times = voters.iter().filter_map(|id| slow_sync_time(seen.current_state(*id)?));
+        let may_repeat = seen.now - late_at < STALL_TIMEOUT || sync_times.any(|time| time > late_after);
+        let is_fast = |id| is_fast_follower(seen, id) && !seen.reports_high_latency(preferred, id);
+        is_in_time && (!may_repeat || has_quorum(voters, preferred, is_fast))
     }
 
     /// Hides short pauses, such as those of elections and moves. Three causes have had their own timeouts.
@@ -153,10 +162,9 @@ impl HealthMonitor {
     }
 }
 
-/// Whether a leader has no quorum without a follower whose disk or link is slow, or that is starved.
-fn needs_slow_follower(seen: &Observation, voters: &[NodeId], leader: NodeId) -> bool {
-    let is_fast = |id| is_fast_follower(seen, id) && !seen.reports_high_latency(leader, id);
-    voters.iter().filter(|id| **id == leader || is_fast(**id)).count() <= voters.len() / 2
+/// Whether a leader has a quorum with those of its followers that are fast.
+fn has_quorum(voters: &[NodeId], leader: NodeId, is_fast: impl Fn(NodeId) -> bool) -> bool {
+    voters.iter().filter(|id| **id == leader || is_fast(**id)).count() > voters.len() / 2
 }
 
 fn is_fast_follower(seen: &Observation, id: NodeId) -> bool {
@@ -295,7 +303,8 @@ impl Round<'_> {
     }
 
     /// Nodes that should lead a stopped group whose other voters form a healthy, connected majority. A voter that has
-    /// stopped groups itself is not healthy, so a fault that all nodes share is blamed on none.
+    /// stopped groups itself is not healthy, so a fault that all nodes share is blamed on none. A leader that still
+    /// replicates, but applies nothing, counts towards that majority.
     fn blamed_leaders(&self) -> BTreeSet<NodeId> {
         let seen = self.seen;
         // A group without a quorum says nothing about the node that should lead it.
@@ -305,21 +314,32 @@ impl Round<'_> {
         let unexplained = candidates
             .iter()
             .copied()
-            .filter(|(group, leader)| !needs_slow_follower(seen, self.voters(**group), **leader));
+            .filter(|(group, leader)| has_quorum(self.voters(**group), **leader, |id| is_fast_follower(seen, id)));
         let suspects: BTreeSet<NodeId> = unexplained.map(|(_, leader)| *leader).collect();
         let mut blamed = BTreeSet::new();
         for (&group, &leader) in candidates {
+            let replicates = self.is_behind_a_follower(group, leader);
+            let works = |id| !suspects.contains(&id) || (id == leader && replicates);
+            let has_fast_link =
+                |id, other| !seen.reports_link_fault(id, other) && !seen.reports_high_latency(id, other);
             if self.is_running(leader)
                 && suspects.contains(&leader)
                 && (group == NODE_GROUP || !seen.members.is_down(leader))
                 && self.has_healthy_majority(self.voters(group), |id, other| {
-                    !suspects.contains(&id) && !suspects.contains(&other) && !seen.reports_link_fault(id, other)
+                    works(id) && works(other) && has_fast_link(id, other)
                 })
             {
                 blamed.insert(leader);
             }
         }
         blamed
+    }
+
+    /// Whether a follower has applied more entries of a group than its leader.
+    fn is_behind_a_follower(&self, group: GroupId, leader: NodeId) -> bool {
+        let Some((applied, _)) = reported_leader_indexes(self.seen, leader, group) else { return false };
+        let mut followers = self.voters(group).iter().filter_map(|id| self.seen.current_state(*id));
+        followers.any(|state| state.applied.get(group.0 as usize).is_some_and(|index| *index > applied))
     }
 
     /// Whether a healthy majority, whose nodes answer each other in time, waits for the responses of a node that is up.

@@ -32,6 +32,12 @@ pub struct PlacementController {
     next_round_by: Instant,
     paused_until: Instant,
     planner: Planner,
+    timers: Timers,
+}
+
+/// Timers that start again while the node group is unavailable.
+#[derive(Debug, Default)]
+struct Timers {
     reporter: NodeReporter,
     step_down: StepDown,
 }
@@ -43,8 +49,7 @@ impl PlacementController {
             next_round_by: now + PROCESS_STALL_THRESHOLD,
             paused_until: now,
             planner: Planner::new(delays),
-            reporter: NodeReporter::default(),
-            step_down: StepDown::default(),
+            timers: Timers::default(),
         }
     }
 
@@ -57,8 +62,7 @@ impl PlacementController {
         if is_node_group_unavailable(seen) {
             self.paused_until = seen.now + PROCESS_STALL_THRESHOLD;
             self.planner.reset_timers();
-            self.reporter = NodeReporter::default();
-            self.step_down = StepDown::default();
+            self.timers = Timers::default();
         }
         let action = if self.paused_until <= seen.now { self.next_action(seen) } else { None };
         // The next round waits for the commit of a proposal.
@@ -84,23 +88,23 @@ impl PlacementController {
             }
             return Some(Action::Propose(MemberChange::Distribute { shard_count: seen.shard_count }));
         };
-        let report = |(member, state)| self.reporter.report(seen.now, members, member, state);
+        let report = |(member, state)| self.timers.reporter.report(seen.now, members, member, state);
         let nodes: Vec<NodeReport> = members.list().iter().zip(&states).map(report).collect();
         let view = ClusterView {
             now: seen.now - self.started,
             local_node: seen.local_id,
             serving_node,
             nodes: &nodes,
-            round_trip: seen.round_trip + seen.write_time(),
+            commit_time: seen.round_trip + seen.write_time(),
             voters: &if seen.leads_node_group() { shard_voters(seen) } else { Vec::new() },
         };
         if !seen.leads_node_group() {
             self.planner.follow(map, &view);
-            self.step_down = StepDown::default();
+            self.timers.step_down = StepDown::default();
             return None;
         }
         let would_be_evicted = self.planner.would_evict_local_node(map, &view);
-        if let Some(action) = self.step_down.check(seen, &nodes, &best_mesh(map, &view), would_be_evicted) {
+        if let Some(action) = self.timers.step_down.check(seen, &nodes, &best_mesh(map, &view), would_be_evicted) {
             self.paused_until = seen.now + STEP_DOWN_PAUSE;
             return Some(action);
         }
@@ -151,7 +155,7 @@ fn member_states(direct: &Observation, serving_node: NodeId) -> Vec<MemberState>
             faulty_tunnels: others().filter(|other| seen.reports_tunnel_fault(*id, *other)).collect(),
             lacks_cpu: seen.cpu_supply(*id) == CpuSupply::OwnShortage,
             replica_capacity: replica_capacity(&state, replicas.states()),
-            is_lagging: is_lagging(&state.applied, &seen.local_state.applied),
+            is_lagging: is_lagging(&state.applied, &seen.local_state.applied) || seen.health.lagging_nodes.contains(id),
             has_other_settings: !wk_config::differing_settings(settings(*id), settings(serving_node)).is_empty(),
             state,
         });

@@ -466,6 +466,7 @@ impl SharedLinkState {
         let members = self.cluster_state.get().map(ClusterState::members).unwrap_or_default();
         // A node without processes has nothing to apply but the map itself.
         let table_epoch = self.cluster_state.get().map_or(0, |_| members.table_epoch());
+        self.tracker.lock().record_evictions(&members);
         let state = self.tracker.lock().add_links_to(std::time::Instant::now(), members, state);
         let state = self.processes.add_processes_to(pb::State {
             incarnation: self.incarnations.local,

@@ -7,7 +7,7 @@
 //! While CPU is scarce, messages are late although nothing has failed. The first seconds of a silence then do not
 //! count. That extends every timeout that is compared with it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -163,6 +163,8 @@ pub struct PeerTracker {
     majority_cpu_delay: Duration,
     /// How late the timers of the tunnels' thread run.
     tunnel_delay: Duration,
+    /// Nodes that were marked as down at the last check.
+    down_nodes: BTreeSet<NodeId>,
 }
 
 impl PeerTracker {
@@ -192,6 +194,18 @@ impl PeerTracker {
             relayed_members: relay::encode_if_needed(&members, reachable.map(|(id, peer)| (*id, &*peer.last_state))),
             ..state
         }
+    }
+
+    /// Links with other nodes may have waited for a node that is now marked as down, so their faults end. Call it
+    /// regularly.
+    pub fn record_evictions(&mut self, members: &Members) {
+        let down = members.shard_map().map(|map| map.down.clone()).unwrap_or_default();
+        if !down.is_subset(&self.down_nodes) {
+            for (_, peer) in self.peers.iter_mut().filter(|(id, _)| !down.contains(id)) {
+                peer.tunnels.clear_link_fault();
+            }
+        }
+        self.down_nodes = down;
     }
 
     fn peers_where(&self, condition: impl Fn(&PeerRecord) -> bool) -> Vec<u32> {

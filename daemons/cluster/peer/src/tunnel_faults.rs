@@ -57,6 +57,11 @@ impl TunnelFaults {
         !is_known
     }
 
+    /// Ends the fault of a link before it expires. If the fault lasts, the next failure begins it again.
+    pub(crate) fn clear_link_fault(&mut self) {
+        self.faults.remove(&TunnelStage::Link);
+    }
+
     /// Current faults, the most specific error first.
     pub(crate) fn report(&self, now: Instant, node: NodeId) -> impl Iterator<Item = TunnelFault> {
         let current = self.faults.iter().filter(move |(_, (expires_at, _))| now < *expires_at);

@@ -228,6 +228,8 @@ impl Simulator {
 
     fn send_state(&mut self, id: NodeId) {
         let now = self.instant();
+        let members = self.nodes[&id].members.clone();
+        self.daemon_mut(id).tracker.record_evictions(&members);
         let local_state = State::clone(&self.local_state(id));
         let mut message = self.daemon_mut(id).tracker.next_message(now, local_state);
         let mut receivers = Vec::new();

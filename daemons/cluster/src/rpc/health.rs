@@ -108,6 +108,9 @@ pub(super) fn assess_availability(mut reply: NodesReply, voter_sets: &[Vec<u32>]
     }
     reply.problems.sort_by_key(|problem| (problem.kind() != TroubleKind::Split, problem.kind));
     reply.outages = group_outages(&reply, health);
+    for node in &mut reply.nodes {
+        node.lagging = health.lagging_nodes.iter().any(|id| u32::from(id.0) == node.id);
+    }
     // A new replica does not know its voters yet.
     let node_voters = voter_sets.first().filter(|voters| !voters.is_empty()).unwrap_or(&reply.voters);
     let is_intact = |id: u32| find(&reply, id).is_some_and(|node| is_reachable(node) && !lacks_entries(node));
@@ -141,7 +144,7 @@ fn find(reply: &NodesReply, id: u32) -> Option<&NodeState> {
 /// Whether a quorum can rely on a node.
 fn is_reliable(node: &NodeState) -> bool {
     let can_store = node.cannot_store.is_empty() && node.damaged.is_empty() && !node.slow_disk;
-    is_reachable(node) && !node.down && can_store && !lacks_entries(node)
+    is_reachable(node) && !node.down && can_store && !node.lagging && !lacks_entries(node)
 }
 
 /// Whether a node has yet to fetch lost entries. A past loss of messages is reported for days, but leaves no gap.

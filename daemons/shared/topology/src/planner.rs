@@ -45,9 +45,9 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time for which a fault between two other nodes must last before one of them is marked as down. If a node has died,
 /// the planner notices that itself within this time.
 pub const LINK_FAULT_AFTER: Duration = Duration::from_secs(1);
-/// A planned move gets this many round trips on top of [`MOVE_TIMEOUT`]. Each of its first two steps needs two, and so
-/// do the messages in flight.
-const MOVE_ROUND_TRIPS: u32 = 6;
+/// A planned move gets the time of this many commits on top of [`MOVE_TIMEOUT`]. Each of its first two steps needs two,
+/// and so do the messages in flight.
+const MOVE_COMMITS: u32 = 6;
 /// When this many planned moves in a row were cancelled, the shards that have to leave a node fail over instead.
 const CANCELLED_MOVES_MAX: u32 = 4;
 
@@ -132,7 +132,7 @@ pub struct ClusterView<'a> {
     /// All members.
     pub nodes: &'a [NodeReport],
     /// Longest round trip to a node that responds, plus the time in which a majority completes a synced write.
-    pub round_trip: Duration,
+    pub commit_time: Duration,
     /// For each shard, the nodes that vote in both of its groups, ascending. Only these can lead them.
     pub voters: &'a [Vec<NodeId>],
 }
@@ -432,6 +432,7 @@ impl Planner {
                 up.iter().filter(|node| node.fitness < Fitness::Unavailable && may_host(map, view, shard, node.id));
             *target = hosts.min_by_key(|node| (node.fitness, node.id != *target)).map_or(*target, |node| node.id);
         }
+        postpone_balancing(map, up, best_fitness, &mut targets);
         if targets != map.targets {
             (self.paused_until, self.cancelled_moves) = (view.now, 0);
             return Some(MapChange::Plan(targets));
@@ -444,7 +445,7 @@ impl Planner {
         if !are_voters || view.now < self.paused_until {
             return None;
         }
-        self.last_move = Some((map.epoch, view.now + MOVE_TIMEOUT + view.round_trip * MOVE_ROUND_TRIPS));
+        self.last_move = Some((map.epoch, view.now + MOVE_TIMEOUT + view.commit_time * MOVE_COMMITS));
         Some(MapChange::Hold(pool))
     }
 
@@ -455,6 +456,24 @@ impl Planner {
             && (self.returns.has_just_stalled(view.now, node)
                 || self.fitness_age(node.id, view.now) < self.delays.stable_after);
         (node.has_other_settings, node.lacks_cpu, is_new)
+    }
+}
+
+/// Leaves the other shards where they are while some have to leave an unfit node. Such a move may time out repeatedly,
+/// and all its shards wait each time.
+fn postpone_balancing(map: &ShardMap, up: &[&NodeReport], best_fitness: Fitness, targets: &mut [NodeId]) {
+    let mut is_leaving = Vec::new();
+    for (shard, target) in targets.iter().enumerate() {
+        let mut owners = up.iter().filter(|node| node.id != *target && map.is_owner(node.id, shard));
+        is_leaving.push(owners.any(|node| node.fitness > best_fitness));
+    }
+    if !is_leaving.contains(&true) {
+        return;
+    }
+    for ((target, previous), is_leaving) in targets.iter_mut().zip(&map.targets).zip(is_leaving) {
+        if !is_leaving && up.iter().any(|node| node.id == *previous && node.fitness == best_fitness) {
+            *target = *previous;
+        }
     }
 }
 

@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::limits::{COMMIT_INTERVAL_MAX, OUTAGE_AFTER, STALL_TIMEOUT};
+use crate::limits::{COMMIT_INTERVAL_MAX, OUTAGE_AFTER};
 
 #[derive(Debug)]
 pub(super) struct CommitProgress {
@@ -18,19 +18,20 @@ pub(super) struct CommitProgress {
 }
 
 impl CommitProgress {
-    pub(super) fn new(now: Instant, applied: u64) -> Self {
-        Self { applied, progress_at: now, previous_wait: Duration::ZERO, late_at: None }
+    /// The time until the first update counts as a wait, because the group has no leader.
+    pub(super) fn new(now: Instant) -> Self {
+        Self { applied: 0, progress_at: now, previous_wait: Duration::ZERO, late_at: None }
     }
 
     /// Takes the applied and the last index, and returns whether the group commits. A commit that was itself late is no
-    /// evidence that the waiting entries will be in time.
-    pub(super) fn update(&mut self, now: Instant, applied: u64, last: u64) -> bool {
+    /// evidence that the waiting entries will be in time. `late_after` is for [`Self::late_at`].
+    pub(super) fn update(&mut self, now: Instant, applied: u64, last: u64, late_after: Duration) -> bool {
         if std::mem::replace(&mut self.applied, applied) < applied {
             self.previous_wait = now - self.progress_at;
             self.progress_at = now;
             // The entries of one late sync may be applied in several steps.
             let same_sync = self.late_at.filter(|at| now - *at <= COMMIT_INTERVAL_MAX);
-            self.late_at = if self.previous_wait > OUTAGE_AFTER { Some(now) } else { same_sync };
+            self.late_at = if self.previous_wait > late_after { Some(now) } else { same_sync };
         }
         if applied >= last {
             self.progress_at = now;
@@ -39,9 +40,9 @@ impl CommitProgress {
         now - self.progress_at <= COMMIT_INTERVAL_MAX && self.previous_wait <= OUTAGE_AFTER
     }
 
-    /// Whether the last commit was late, and is recent.
-    pub(super) fn was_just_late(&self, now: Instant) -> bool {
-        self.late_at.is_some_and(|at| now - at < STALL_TIMEOUT)
+    /// Time of the last commit, if it was late.
+    pub(super) fn late_at(&self) -> Option<Instant> {
+        self.late_at
     }
 }
 
@@ -52,8 +53,9 @@ mod tests {
     /// Each report has its time in ms, the applied index and the last index.
     fn commits<const N: usize>(reports: [(u64, u64, u64); N]) -> [bool; N] {
         let start = Instant::now();
-        let mut progress = CommitProgress::new(start, 0);
-        reports.map(|(ms, applied, last)| progress.update(start + Duration::from_millis(ms), applied, last))
+        let mut progress = CommitProgress::new(start);
+        reports
+            .map(|(ms, applied, last)| progress.update(start + Duration::from_millis(ms), applied, last, OUTAGE_AFTER))
     }
 
     #[test]

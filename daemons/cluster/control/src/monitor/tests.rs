@@ -88,6 +88,53 @@ fn busy_group_works_only_while_it_applies_entries() {
 }
 
 #[test]
+fn replica_lags_when_it_is_seconds_behind() {
+    let lagging_nodes = |speed_of_third: u64| {
+        let mut cluster = Cluster::new();
+        let mut lagging = BTreeSet::new();
+        for second in 1..=15 {
+            cluster.seen.state_mut(1).applied[2] = 100_000 + second * 10_000;
+            cluster.seen.state_mut(2).applied[2] = 100_000 + second * 10_000;
+            cluster.seen.state_mut(3).applied[2] = 80_000 + second * speed_of_third;
+            lagging.extend(cluster.run(SECOND).lagging_nodes);
+        }
+        Vec::from_iter(lagging)
+    };
+    assert_eq!(lagging_nodes(10_000), []);
+    assert_eq!(lagging_nodes(0), [NodeId(3)]);
+}
+
+#[test]
+fn leader_that_applies_nothing_is_blamed_although_the_quorum_needs_it() {
+    let stalled_nodes = |entries_of_follower: u64| {
+        let mut cluster = Cluster::new();
+        let group = channel_group_id(2).0 as usize;
+        cluster.seen.peer_mut(2).silence = Some(9 * SECOND);
+        cluster.progress(3).leader_indexes[group] = 1_000;
+        cluster.seen.state_mut(1).applied[group] += entries_of_follower;
+        Vec::from_iter(cluster.run(10 * SECOND).stalled_nodes)
+    };
+    assert_eq!(stalled_nodes(0), []);
+    assert_eq!(stalled_nodes(5), [NodeId(3)]);
+}
+
+#[test]
+fn slow_links_exempt_a_leader_only_if_the_others_have_them_too() {
+    let stalled_nodes = |slow_ids: &[u16]| {
+        let mut cluster = Cluster::new();
+        cluster.lose_leases(3);
+        for id in slow_ids {
+            let state = cluster.seen.state_mut(*id);
+            state.high_latency.clone_from(&state.responsive);
+            state.round_trips_ms = state.responsive.iter().map(|other| (*other, 900)).collect();
+        }
+        Vec::from_iter(cluster.run(10 * SECOND).stalled_nodes)
+    };
+    assert_eq!(stalled_nodes(&[3]), [NodeId(3)]);
+    assert_eq!(stalled_nodes(&[1, 2, 3]), []);
+}
+
+#[test]
 fn short_success_does_not_hide_an_outage() {
     let mut cluster = Cluster::new();
     let leases = cluster.lose_leases(3);

@@ -1,4 +1,5 @@
 use wk_proto::node::v1::{Instance, Table};
+use wk_topology::shard_map::MapChange;
 
 use super::*;
 
@@ -215,4 +216,23 @@ fn only_a_delay_of_the_majority_postpones_a_tunnel_fault() {
     assert_eq!(seconds_until_fault([40, 600, 40]), Some(5));
     assert_eq!(seconds_until_fault([600, 5, 5]), Some(5));
     assert_eq!(seconds_until_fault([300, 600, 5]), Some(8));
+}
+
+#[test]
+fn eviction_ends_the_link_faults_of_the_other_nodes() {
+    let start = Instant::now();
+    let now = start + 6 * SECOND;
+    let mut tracker = PeerTracker::new(0, SECOND);
+    for id in [NodeId(2), NodeId(3)] {
+        for second in 0..=6 {
+            tracker.record_message(start + second * SECOND, NodeId(1), 0, id, pb::State::default());
+        }
+        let failure = TunnelFailure { stage: crate::TunnelStage::Link, duration: 6 * SECOND, error: Reason::default() };
+        assert!(tracker.record_tunnel_failure(now, id, failure));
+    }
+    let mut members = Members::distributed_for_test(3, &[1]);
+    assert!(members.change_map_for_test(MapChange::Down { node: NodeId(3), successors: vec![NodeId(1)] }));
+    tracker.record_evictions(&members);
+    let faults = tracker.add_links_to(now, members.into(), pb::State::default()).tunnel_faults;
+    assert_eq!(Vec::from_iter(faults.iter().map(|fault| fault.node)), [3]);
 }

@@ -96,6 +96,11 @@ mod further_seeds {
             (Scenario::random_with_replacement(255), "new voters give a majority to a shard that the status names"),
             (Scenario::random_with_replacement(469), "most of the planned voters have just been cut off"),
             (Scenario::random_with_replacement(1_385), "the planned voters need a node with a stuck disk"),
+            (Scenario::random_with_replacement(1_259), "a quorum needs a disk whose syncs take 2 s"),
+            (Scenario::random_with_replacement(1_286), "a node has waited for one that was just marked as down"),
+            (Scenario::random_with_replacement(1_627), "a node returns, and applies nothing"),
+            (Scenario::random_with_replacement(2_413), "a node starts while a shard has no leader"),
+            (Scenario::random_with_replacement(2_844), "a quorum needs a leader that applies nothing"),
         ];
         for (scenario, case) in cases {
             assert_eq!(run(&scenario).violation, None, "{case}");

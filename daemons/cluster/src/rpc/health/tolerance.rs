@@ -63,7 +63,7 @@ fn remedy(reply: &NodesReply, groups: &[Vec<u32>]) -> Reason {
     for node in missing_nodes(reply, groups) {
         if !is_reachable(node) {
             unreachable.push(node.id);
-        } else if is_reliable(node) || lacks_entries(node) {
+        } else if is_reliable(node) || lacks_entries(node) || (node.lagging && !node.down) {
             syncing.push(node.id);
         } else {
             faulty.push(node.id);

@@ -19,7 +19,7 @@ struct Cluster {
     now: Duration,
     serving_node: NodeId,
     nodes: Vec<NodeReport>,
-    round_trip: Duration,
+    commit_time: Duration,
     voters: Vec<Vec<NodeId>>,
 }
 
@@ -32,7 +32,7 @@ impl Cluster {
             now: Duration::ZERO,
             serving_node: NodeId(1),
             nodes: ids.iter().copied().map(healthy).collect(),
-            round_trip: Duration::ZERO,
+            commit_time: Duration::ZERO,
             voters: vec![ids; SHARDS],
         }
     }
@@ -56,7 +56,7 @@ impl Cluster {
             local_node: NodeId(1),
             serving_node,
             nodes: &self.nodes,
-            round_trip: self.round_trip,
+            commit_time: self.commit_time,
             voters: &self.voters,
         };
         let epoch = self.map.epoch;
@@ -159,7 +159,7 @@ fn slow_move_is_cancelled_and_retried_with_backoff() {
 
 #[test]
 fn move_gets_more_time_on_a_slow_network() {
-    let mut cluster = Cluster { round_trip: 300 * MS, ..Cluster::spread(3) };
+    let mut cluster = Cluster { commit_time: 300 * MS, ..Cluster::spread(3) };
     assert_eq!(cluster.begin_drain(2).wait(MOVE_TIMEOUT + 1_799 * MS).step(), None);
     assert_eq!(cluster.wait(MS).step(), Some(MapChange::Cancel));
 }

@@ -44,11 +44,10 @@ pub async fn maintain_lease_file(
 ) -> io::Result<()> {
     let Some(failover) = failover.cloned() else { return NodeLease::write(None, context.runtime_dir()) };
     // The previous cluster daemon may have written a deadline until which clients stay connected. Keep this deadline,
-    // even while no other node is reachable. Cap it, because it may come from the monotonic clock of an earlier boot.
+    // even while no other node is reachable.
     let previous = NodeLease::read(context.runtime_dir()).unwrap_or_else(|| failover.reconciler().node_lease());
-    let expires_at_ms = previous
-        .expires_at_ms
-        .min(monotonic_ms_after(failover.reconciler().links().raft_lease() * NO_SERVING_NODE_GRACE_LEASES));
+    let latest_ms = monotonic_ms_after(failover.reconciler().links().raft_lease() * NO_SERVING_NODE_GRACE_LEASES);
+    let expires_at_ms = inherited_deadline_ms(previous.expires_at_ms, latest_ms);
     let initial = NodeLease { serving_node: previous.serving_node, expires_at_ms, ..NodeLease::default() };
     let mut writer = LeaseWriter {
         context: context.clone(),
@@ -101,6 +100,13 @@ pub async fn announce_stop(context: &Context, failover: &Failover, node_is_stopp
         }
     }
     failover.announce_stop().await;
+}
+
+/// Deadline that this process takes over from the previous one, at most `latest_ms`. A limited one that is far beyond
+/// comes from the monotonic clock of an earlier boot.
+fn inherited_deadline_ms(previous_ms: u64, latest_ms: u64) -> u64 {
+    let is_of_earlier_boot = (latest_ms + millis(RESTART_GRACE)..u64::MAX).contains(&previous_ms);
+    if is_of_earlier_boot { 0 } else { previous_ms.min(latest_ms) }
 }
 
 fn is_sole_voter(reconciler: &Reconciler) -> bool {
@@ -182,5 +188,16 @@ impl LeaseWriter {
             self.last_written = lease;
         }
         Ok(renewal)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lease_of_an_earlier_boot_has_ended() {
+        let inherited = [20_000, 55_000, u64::MAX, 86_400_000].map(|ms| inherited_deadline_ms(ms, 50_000));
+        assert_eq!(inherited, [20_000, 50_000, 50_000, 0]);
     }
 }

@@ -31,6 +31,12 @@ pub(super) async fn execute(groups: &Groups, actions: Vec<Action>, proposal_time
 
 async fn execute_one(groups: &Groups, action: Action, proposal_timeout: Duration) {
     let result = timeout(action.timeout(proposal_timeout), try_execute(groups, &action)).await;
+    if result.is_err()
+        && let Action::Propose(MemberChange::ShardMap { blame: Some(Blame { node, cause }), .. }) = &action
+    {
+        let reason = format!("it {}", cause.describe().text);
+        tracing::warn!(%node, reason, "a node has to lose its work, but that is not committed yet");
+    }
     tracing::debug!(?action, ?result, "controller action finished");
 }
 

@@ -19,13 +19,12 @@ pub(super) async fn wait_for_membership(
     cluster_state: &ClusterState,
     on_waiting: &impl Fn(String),
 ) -> Result<(), OpenError> {
-    let mut removal = Box::pin(wait_for_removal(config));
     loop {
-        // Cancel-safe: the second future is kept and polled again, and the others only wait.
+        // Cancel-safe: the question about a removal is asked again in each round, and the other futures only wait.
         tokio::select! {
             biased;
             () = cluster_state.wait_for_member(config.node) => break,
-            node = &mut removal => return Err(OpenError::NodeRemoved { node }),
+            node = Box::pin(wait_for_removal(config)) => return Err(OpenError::NodeRemoved { node }),
             () = sleep(WAIT_REPORT_INTERVAL) => on_waiting(WAIT_REASON.to_owned()),
         }
     }

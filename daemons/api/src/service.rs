@@ -11,15 +11,18 @@
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
+use tokio::time::timeout;
 use wk_business::config::Config;
 use wk_business::metrics::ApiMetrics;
+use wk_business::node::owners::Owners;
 use wk_file_replication::ReplicatedFiles;
 use wk_lifecycle::{Context, DaemonSpec, Failure};
 use wk_manager::alerts::{Alerts, ProblemSource};
+use wk_rpc::limits::CONTROL_DEADLINE;
 use wk_types::Daemon;
 
 use crate::follower::Follower;
-use crate::http::outage::local_owners;
+use crate::http::outage::watch_local_table;
 
 mod components;
 mod early_probes;
@@ -107,12 +110,17 @@ fn spawn_isolation_alerts(context: &Context, metrics: &ApiMetrics) {
     }
     let Ok(config) = Config::new(context.config()) else { return };
     let alerts = Alerts::for_isolated_node(&config, &context.config().data_path());
-    if alerts.is_enabled() {
-        let source = ProblemSource::Isolated(local_owners(context, metrics), config.node);
-        context.tasks().spawn(
-            context.shutdown_token().run_until_cancelled_owned(alerts.run(source, metrics.alert_failures.clone())),
-        );
+    if !alerts.is_enabled() {
+        return;
     }
+    let mut table = watch_local_table(context);
+    let source = ProblemSource::Isolated(Owners::new(table.clone(), metrics.owner_retries.clone()), config.node);
+    let failures = metrics.alert_failures.clone();
+    context.tasks().spawn(context.shutdown_token().run_until_cancelled_owned(async move {
+        // An alert of the previous process may be due at the first check, which needs the table to name its cause.
+        timeout(CONTROL_DEADLINE, table.wait_for(|table| (table.epoch > 0).then_some(()))).await.unwrap_or_default();
+        alerts.run(source, failures).await;
+    }));
 }
 
 /// Runs the daemon after its standby. `follower`: `None` if this node is the serving node already.

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 use wk_cluster_peer::IdentityError;
 use wk_cluster_peer::join::JoinError;
 use wk_cluster_peer::limits::PEER_STATE_INTERVAL;
@@ -27,7 +28,7 @@ use crate::limits::DIVERGENCE_RESET_DELAY;
 use crate::metrics::Metrics;
 use crate::startup::engine::{Engine, OpenError, StartupStage, wait_for_removal};
 use crate::startup::restore::{RestoreError, split_guard};
-use crate::startup::{progress, rejoin};
+use crate::startup::{progress, rejoin, standby_table};
 
 /// Environment variable in which the supervisor passes the path of the configuration file.
 const CONFIG_FILE_ENV: &str = "WK_CONFIG_FILE";
@@ -80,9 +81,17 @@ fn restart_as_new_node(config: &Config, node: NodeId) -> Failure {
 async fn open_and_serve(context: &Context, config: &Config) -> Result<(), Failure> {
     let metrics = Metrics::register(context.metrics());
     let wait_status = progress::WaitStatus::new(context);
-    let on_stage = |stage| report_stage(context, &wait_status, stage);
-    let engine = match progress::open(context, config, &wait_status, || Engine::open(config, &metrics, &on_stage)).await
-    {
+    let split_found = CancellationToken::new();
+    let on_stage = |stage| report_stage(context, &wait_status, &split_found, stage);
+    let start_ended = CancellationToken::new();
+    let opening = async {
+        let result = progress::open(context, config, &wait_status, || Engine::open(config, &metrics, &on_stage)).await;
+        start_ended.cancel();
+        Ok(result)
+    };
+    let (result, ()) =
+        tokio::try_join!(opening, standby_table::host(context, config.node, &split_found, &start_ended))?;
+    let engine = match result {
         Ok(engine) => Arc::new(engine),
         Err(OpenError::NodeRemoved { node }) if config.peers.auto_id => return Err(restart_as_new_node(config, node)),
         Err(error) => return map_open_error(error),
@@ -103,9 +112,18 @@ async fn open_and_serve(context: &Context, config: &Config) -> Result<(), Failur
     }
 }
 
-fn report_stage(context: &Context, wait_status: &progress::WaitStatus, stage: StartupStage) {
+fn report_stage(
+    context: &Context,
+    wait_status: &progress::WaitStatus,
+    split_found: &CancellationToken,
+    stage: StartupStage,
+) {
     let name = match stage {
         StartupStage::Waiting(reason) => return wait_status.set_reason(reason),
+        StartupStage::BesideOtherCluster(reason) => {
+            split_found.cancel();
+            return wait_status.set_reason(reason);
+        }
         StartupStage::PeerPort => PEER_PORT_COMPONENT,
         StartupStage::Store => STORE_COMPONENT,
         StartupStage::NodeRaft => NODE_RAFT_COMPONENT,

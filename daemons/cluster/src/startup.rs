@@ -6,3 +6,4 @@ pub(crate) mod progress;
 pub(crate) mod rejoin;
 pub(crate) mod repair;
 pub mod restore;
+pub(crate) mod standby_table;

@@ -17,7 +17,7 @@ pub(crate) fn watch_local_table(context: &Context) -> NodeTableWatch {
     watch(context.runtime_dir().join(NODE_SOCKET), "manager", 0)
 }
 
-pub(crate) fn local_owners(context: &Context, metrics: &ApiMetrics) -> Owners {
+fn local_owners(context: &Context, metrics: &ApiMetrics) -> Owners {
     Owners::new(watch_local_table(context), metrics.owner_retries.clone())
 }
 

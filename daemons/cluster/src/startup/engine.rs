@@ -61,6 +61,8 @@ pub enum StartupStage {
     /// The start waits for other nodes or for its disk, for this reason. May be reported several times. The text
     /// begins with "waits", because readers put a subject before it. Empty: the wait has ended.
     Waiting(String),
+    /// Like `Waiting`, for a restored node that has found another cluster. The data folder is locked.
+    BesideOtherCluster(String),
     /// The port for other nodes is open, or this node needs none.
     PeerPort,
     /// Both databases are open.

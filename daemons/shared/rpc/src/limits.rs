@@ -23,6 +23,8 @@ pub const RECONNECT_BACKOFF: Backoff = Backoff::new(RECONNECT_DELAY_MIN, RECONNE
 pub const CALLS_IN_FLIGHT_MAX: usize = 4096;
 /// Deadline of a control call.
 pub const CONTROL_DEADLINE: Duration = Duration::from_secs(5);
+/// Time limit of the question what a daemon waits for. It delays each command that needs a frozen daemon.
+pub const WAIT_REASON_TIMEOUT: Duration = Duration::from_secs(1);
 /// Deadline of a lookup.
 pub const LOOKUP_DEADLINE: Duration = Duration::from_secs(2);
 /// Shortest deadline of a read in a cluster of several nodes, where it may have to wait for a failover.

@@ -315,6 +315,14 @@ impl SystemdNode {
         Api::new(format!("http://{}", self.listener_addr(2)?))
     }
 
+    /// Returns a client for the manager port.
+    ///
+    /// # Errors
+    /// The client cannot be built.
+    pub fn manager_api(&self) -> anyhow::Result<Api> {
+        Api::new(format!("http://{}", self.listener_addr(3)?))
+    }
+
     /// Returns the last lines of all logs, for messages of failing tests.
     pub fn log_tail(&self) -> String {
         log_tail(self.dir.path())

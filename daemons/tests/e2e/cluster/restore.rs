@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 use wk_testkit::manager::ManagerSession;
+use wk_testkit::systemd::SystemdNode;
 use wk_testkit::webhook_sink::WebhookSink;
+use wk_types::{Daemon, InstanceName};
 
 use super::*;
 use crate::alerts::{ALERT_EVENT, receiver_config};
@@ -194,6 +196,35 @@ async fn old_machine_stops_a_restored_node_only_until_that_has_served() -> anyho
     wait_joined(&emptied).await?;
     ensure!(emptied.api().await?.history("ann", "g", 2).await?.len() == 2);
     wait_alert(&sink, "ended").await
+}
+
+#[tokio::test]
+async fn restored_node_under_systemd_alerts_while_it_waits() -> anyhow::Result<()> {
+    let ports: Vec<u16> = free_ports().take(3).collect();
+    let (original, backup) = start_original(ports[0]).await?;
+    let mut other = Node::start(&node_options(1002, ports[1], &format!("  {TOKEN_CONFIG}\n"))).await?;
+    let sink = WebhookSink::start().await?;
+    let cluster = format!("  {TOKEN_CONFIG}\n  slotGroupCount: {SHARD_COUNT}\n  seed: 1002@127.0.0.1:{}", ports[1]);
+    let mut restored = SystemdNode::prepare(&format!("{cluster}\n{SLOW_RAFT_CONFIG}{}", receiver_config(&sink)))?;
+    original.wkctl_ok(&["restore", path_str(&backup)?, "--data", path_str(&restored.dir().join("data"))?]).await?;
+    for daemon in Daemon::ALL {
+        let name = InstanceName { daemon, slot: 0 };
+        restored.spawn(name)?;
+        restored.wait_ready(name).await?;
+    }
+    let manager = restored.manager_api()?;
+    ensure!(timeout(PROBE_TIMEOUT, manager.get("/readyz")).await??.0 == 503);
+    ensure!(timeout(PROBE_TIMEOUT, manager.get("/metrics")).await??.0 == 200);
+    let names_cause = |event: &Value| event["began"].to_string().contains("another cluster has answered");
+    sink.wait_events(ALERT_EVENT, |events| events.iter().any(names_cause)).await?;
+
+    other.stop().await?;
+    let joining = format!("  {TOKEN_CONFIG}\n  seed: 1001@127.0.0.1:{}\n", ports[2]);
+    let _emptied = Node::spawn(&node_options(1002, ports[1], &joining))?;
+    let is_ready = async || Ok(manager.get("/readyz").await?.0 == 200);
+    POLL.until_true("the end of the wait", is_ready).await.with_context(|| restored.log_tail())?;
+    ensure!(restored.api()?.history("ann", "g", 2).await?.len() == 1);
+    Ok(())
 }
 
 #[tokio::test]

@@ -58,7 +58,11 @@ pub(super) async fn open_storage_and_links(
     let serves_alone = members.voters().iter().all(|voter| *voter == config.node) && !identity.joined;
     match Origin::read(&config.dir)? {
         Origin::RestoredUnserved => {
-            split_guard::wait_for_peers(&links, &config.peers, |reason| on_stage(StartupStage::Waiting(reason))).await;
+            split_guard::wait_for_peers(&links, &config.peers, |reason| {
+                on_stage(StartupStage::BesideOtherCluster(reason))
+            })
+            .await;
+            on_stage(StartupStage::Waiting(String::new()));
         }
         Origin::Regular if serves_alone => check_seed_clusters(config, &links, &identity.cluster_id).await?,
         Origin::Regular | Origin::RestoredServed => {}

@@ -78,7 +78,6 @@ pub(crate) async fn wait_for_peers(links: &PeerLinks, peers: &PeerConfig, on_wai
         }
         sleep(RECONCILE_INTERVAL).await;
     }
-    on_wait(String::new());
 }
 
 fn explain_wait(addresses: &[String]) -> String {

@@ -44,6 +44,11 @@ impl Context {
         }
     }
 
+    /// Lets systemd start the units that wait for this one, although this process is not ready.
+    pub fn release_dependent_units(&self) {
+        self.inner.notifier.send_ready();
+    }
+
     /// Reports why the start takes longer. systemd then waits for another minute. The supervisor notices progress by
     /// itself.
     pub fn extend_start_timeout(&self, reason: &str) {

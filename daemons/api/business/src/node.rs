@@ -121,6 +121,10 @@ pub trait Node: Send + Sync + 'static {
     async fn sign_out(&self, request: worker::QuitRequest) -> Result<(), NodeError>;
     /// Live connections of all these users, from their owners.
     async fn online_conns(&self, uids: Vec<String>) -> Result<Vec<worker::OnlineConn>, NodeError>;
+    /// Splits users into groups that each depend on one owner.
+    fn group_by_owner(&self, uids: Vec<String>) -> Vec<Vec<String>> {
+        vec![uids]
+    }
     /// Changes the rows and lists of a user (channel type 1) through the owner of the uid.
     async fn change_user(&self, uid: &str, commands: Vec<cluster::Command>) -> Result<(), NodeError>;
     /// Changes rows and lists of a channel through its owner. `routing_id` is the base id.
@@ -244,6 +248,10 @@ impl Node for LiveNode {
 
     async fn online_conns(&self, uids: Vec<String>) -> Result<Vec<worker::OnlineConn>, NodeError> {
         Ok(self.owners.online_conns(uids).await?)
+    }
+
+    fn group_by_owner(&self, uids: Vec<String>) -> Vec<Vec<String>> {
+        self.owners.group_by_owner(uids)
     }
 
     async fn change_user(&self, uid: &str, commands: Vec<cluster::Command>) -> Result<(), NodeError> {

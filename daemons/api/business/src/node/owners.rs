@@ -297,7 +297,7 @@ impl Owners {
     }
 
     /// Groups users by their current owner in the table, at most [`ONLINE_UIDS_MAX`] in each group.
-    fn group_by_owner(&self, uids: Vec<String>) -> Vec<Vec<String>> {
+    pub fn group_by_owner(&self, uids: Vec<String>) -> Vec<Vec<String>> {
         let table = self.table.get();
         let mut groups: BTreeMap<Option<ProcessAddr>, Vec<String>> = BTreeMap::new();
         for uid in uids {

@@ -10,20 +10,18 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use wk_business::metrics::ApiMetrics;
-use wk_business::node::NodeError;
 use wk_journal::Failure;
 use wk_journal::spool::{RowPage, RowPosition, WriteError};
 use wk_link::Kind;
 use wk_link::item::{Body as _, OnlineNotice};
 use wk_os::clock::{unix_ms_u64, unix_s};
 use wk_proto::cluster::v1 as pb;
-use wk_proto::worker::v1::OnlineConn;
 use wk_rpc::CallError;
 use wk_telemetry::LogRateLimiter;
 
 use super::UnsettledNotice;
 use super::queue::{Action, NoticeQueue, Now, Phase, QueueConfig, Refresh, RequestId};
-use super::store::NoticeStore;
+use super::store::{NoticeStore, PresentConns};
 use crate::webhook::endpoint::Endpoint;
 use crate::webhook::sender::WebhookRequest;
 
@@ -40,7 +38,7 @@ enum Completion {
     /// With the duration of an accepted request.
     Response(RequestId, Result<Duration, Failure>),
     Refreshed(Refresh, Result<Vec<pb::CurrentMessage>, CallError>),
-    Conns(Result<Vec<OnlineConn>, NodeError>),
+    Conns(PresentConns),
     Read(Result<RowPage, CallError>),
     Written(Result<(), WriteError>),
     Deleted(Vec<RowPosition>, Result<(), CallError>),
@@ -224,10 +222,7 @@ impl Driver {
                 let result = result.inspect_err(|err| tracing::debug!(%err, "late notices could not be refreshed"));
                 self.queue.on_refreshed(refresh, result.as_deref().ok(), now.instant);
             }
-            Completion::Conns(result) => {
-                let result = result.inspect_err(|err| tracing::debug!(%err, "online events will be compared later"));
-                self.queue.on_conns(result.as_deref().ok(), now.instant);
-            }
+            Completion::Conns(present) => self.queue.on_conns(&present, now.instant),
             Completion::Read(result) => {
                 let page = result.inspect_err(log).ok();
                 if let Some(newest) = page.as_ref().and_then(|page| page.rows.last()) {

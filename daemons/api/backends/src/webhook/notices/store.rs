@@ -1,14 +1,24 @@
 //! Storage for notices that an endpoint does not accept.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
-use wk_business::node::{Node, NodeError};
+use futures_util::future::join_all;
+use wk_business::node::Node;
 use wk_journal::spool::{RowPage, RowPosition, Spool, SpoolItem, WriteError, encode};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::worker::v1::OnlineConn;
 use wk_rpc::{CallError, ClusterDataClient};
 
 pub(super) type NewRow = (RowPosition, Vec<SpoolItem>);
+
+/// Connections of the requested users.
+#[derive(Default)]
+pub(super) struct PresentConns {
+    pub(super) conns: Vec<OnlineConn>,
+    /// Users whose worker has not answered.
+    pub(super) unanswered: HashSet<String>,
+}
 
 /// Spool and dead letters of a queue. A trait, so that tests can make it fail.
 #[tonic::async_trait]
@@ -32,7 +42,7 @@ pub(super) trait NoticeStore: Send + Sync + 'static {
     async fn current_messages(&self, queries: &[pb::MessageCopy]) -> Result<Vec<pb::CurrentMessage>, CallError>;
 
     /// Returns the present connections of these users.
-    async fn online_conns(&self, uids: Vec<String>) -> Result<Vec<OnlineConn>, NodeError>;
+    async fn online_conns(&self, uids: Vec<String>) -> PresentConns;
 
     /// Whether the disk is nearly full, so that the oldest rows have to be removed.
     fn is_disk_low(&self) -> bool {
@@ -81,8 +91,19 @@ impl NoticeStore for ClusterStore {
         self.cluster.current_versions(queries).await
     }
 
-    async fn online_conns(&self, uids: Vec<String>) -> Result<Vec<OnlineConn>, NodeError> {
-        self.node.online_conns(uids).await
+    async fn online_conns(&self, uids: Vec<String>) -> PresentConns {
+        let ask = async |uids: Vec<String>| (self.node.online_conns(uids.clone()).await, uids);
+        let mut present = PresentConns::default();
+        for (result, uids) in join_all(self.node.group_by_owner(uids).into_iter().map(ask)).await {
+            match result {
+                Ok(conns) => present.conns.extend(conns),
+                Err(err) => {
+                    tracing::debug!(%err, "online events will be compared later");
+                    present.unanswered.extend(uids);
+                }
+            }
+        }
+        present
     }
 
     fn is_disk_low(&self) -> bool {

@@ -8,7 +8,6 @@ use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 use wk_business::config::{self, ChannelTypeSet};
-use wk_business::node::NodeError;
 use wk_journal::spool::{Row, RowPage, RowPosition, SpoolItem, WriteError};
 use wk_link::item::{Encoder, Receivers};
 use wk_link::record::Message;
@@ -47,7 +46,7 @@ struct MemoryStore {
     refresh_calls: AtomicU64,
     /// Time at which all messages were deleted. 0: never. Unit: ms since 1970.
     deleted_ms: AtomicU64,
-    /// Present connections of the user "u". `None`: its worker does not answer.
+    /// Present connections of the user "u". `None`: its worker does not answer, like those of all other users.
     conns: Mutex<Option<Vec<u64>>>,
 }
 
@@ -101,9 +100,11 @@ impl NoticeStore for MemoryStore {
         Ok(vec![pb::CurrentMessage { deleted: self.last_change_ms() > 0, ..Default::default() }; queries.len()])
     }
 
-    async fn online_conns(&self, _: Vec<String>) -> Result<Vec<OnlineConn>, NodeError> {
-        let conns = self.conns.lock().clone().ok_or(CallError::NotSent)?;
-        Ok(conns.into_iter().map(|conn| OnlineConn { uid: "u".into(), conn, ..OnlineConn::default() }).collect())
+    async fn online_conns(&self, mut uids: Vec<String>) -> store::PresentConns {
+        let ids = self.conns.lock().clone();
+        uids.retain(|uid| uid != "u" || ids.is_none());
+        let conns = ids.into_iter().flatten().map(|conn| OnlineConn { uid: "u".into(), conn, ..OnlineConn::default() });
+        store::PresentConns { conns: conns.collect(), unanswered: uids.into_iter().collect() }
     }
 
     fn next_position(&self) -> RowPosition {

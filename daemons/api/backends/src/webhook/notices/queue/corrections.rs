@@ -19,6 +19,7 @@ use super::{Action, CallState, NoticeQueue};
 use crate::limits::UNVERIFIED_USERS_MAX;
 use crate::webhook::notices::UnsettledNotice;
 use crate::webhook::notices::requests::Notice;
+use crate::webhook::notices::store::PresentConns;
 
 /// Pause between two comparisons. The event of a change that the first one has seen arrives meanwhile.
 const COMPARISON_INTERVAL: Duration = Duration::from_secs(2);
@@ -46,12 +47,11 @@ impl LastEvents {
 }
 
 impl NoticeQueue {
-    /// Handles the present connections of the requested users. `None`: the call has failed.
-    pub(in super::super) fn on_conns(&mut self, conns: Option<&[OnlineConn]>, now: Instant) {
+    /// Handles the present connections of the requested users.
+    pub(in super::super) fn on_conns(&mut self, answer: &PresentConns, now: Instant) {
         self.last_events.call = CallState::RetryAt(now + COMPARISON_INTERVAL);
-        let Some(conns) = conns else { return };
         let mut by_uid: HashMap<&str, Vec<&OnlineConn>> = HashMap::new();
-        for conn in conns {
+        for conn in &answer.conns {
             by_uid.entry(&conn.uid).or_default().push(conn);
         }
         let mut encoder = Encoder::default();
@@ -62,6 +62,9 @@ impl NoticeQueue {
                 continue;
             }
             let Ok(event) = OnlineNotice::decode(&last.body) else { continue };
+            if answer.unanswered.contains(event.uid) {
+                continue;
+            }
             let present = present_state(event, by_uid.get(event.uid).map_or(&[][..], Vec::as_slice));
             if present == event {
                 verified.push(*key);

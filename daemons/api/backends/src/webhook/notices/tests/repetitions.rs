@@ -9,6 +9,10 @@ const OPENED_2: &str = "u-0-1-2-1-1";
 
 /// Event of a user who has no other connection.
 fn event(conn: u64, online: bool) -> SpoolItem {
+    event_of("u", conn, online)
+}
+
+fn event_of(uid: &str, conn: u64, online: bool) -> SpoolItem {
     let notice = OnlineNotice {
         conn: ConnId(conn),
         online,
@@ -16,7 +20,7 @@ fn event(conn: u64, online: bool) -> SpoolItem {
         device_conn_count: online.into(),
         total_conn_count: online.into(),
         last_spooled_ms: 0,
-        uid: "u",
+        uid,
     };
     (Kind::Online, Encoder::default().encode(&notice))
 }
@@ -64,6 +68,13 @@ async fn next_process_corrects_a_repetition_that_could_not_be_compared() {
     let restarted = Harness::start(RequestRules::Online, &harness.store, &harness.backend);
     assert_eq!(final_events(&restarted).await, [CLOSED_1, CLOSED_1, OPENED_2]);
     assert_eq!(restarted.store.len(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn worker_that_does_not_answer_delays_no_correction_of_another_one() {
+    let harness = start_with_conns(Some(vec![2]));
+    harness.store.append(vec![event_of("other", 7, true), event(1, false)]);
+    assert_eq!(final_events(&harness).await, ["other-0-1-7-1-1", CLOSED_1, OPENED_2]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -89,8 +89,8 @@ pub trait PoolHandler: Send + 'static {
     fn can_ack_epoch(&self, table: &Table) -> bool;
     /// True when no work is left that a graceful stop has to wait for.
     fn is_idle(&self) -> bool;
-    /// Last step of a graceful stop.
-    fn finish(&mut self) -> impl Future<Output = ()> + Send {
+    /// Last step of a graceful stop. The process ends about a second after `deadline`.
+    fn finish(&mut self, _deadline: Instant) -> impl Future<Output = ()> + Send {
         std::future::ready(())
     }
 }
@@ -125,7 +125,7 @@ impl<P: PoolHandler> EventLoop<P> {
         let mut drain_deadline = None;
         let mut table = self.apply_table(&Table::default());
         let mut acked_epoch = 0;
-        loop {
+        let deadline = loop {
             // Cancel safe: waiting takes nothing out of any queue; a finished call is returned by the same poll that
             // removes it.
             tokio::select! {
@@ -157,11 +157,13 @@ impl<P: PoolHandler> EventLoop<P> {
                 acked_epoch = table.epoch;
                 self.epoch_acker.ack_epoch(acked_epoch);
             }
-            if drain_deadline.is_some_and(|deadline| self.pool.is_idle() || Instant::now() >= deadline) {
-                break;
+            if let Some(deadline) = drain_deadline
+                && (self.pool.is_idle() || Instant::now() >= deadline)
+            {
+                break deadline;
             }
-        }
-        self.pool.finish().await;
+        };
+        self.pool.finish(deadline).await;
         self.pool.peers().mark_drained();
     }
 

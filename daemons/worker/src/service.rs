@@ -227,7 +227,11 @@ impl WorkerContext {
     ) -> Option<NoticeSender> {
         let node = NodeId(self.config.cluster.node_id.id);
         let endpoints = self.config.webhook.subscribers(event);
+        let file = NoticeFile::new(self.config.data_path().join("notices"), event, self.incarnation);
         if endpoints.is_empty() {
+            if let Err(err) = file.remove_orphans() {
+                tracing::warn!(%err, event, "cannot remove the saved events that no webhook wants any more");
+            }
             return None;
         }
         let spools = endpoints
@@ -239,7 +243,7 @@ impl WorkerContext {
             |on_lost| self.start_links_with(instance, Daemon::Api, inbox, on_lost),
             event,
             spools,
-            NoticeFile::new(self.config.data_path().join("notices"), event, self.incarnation),
+            file,
             metrics.clone(),
             Arc::new(move |tokens| done_inbox.push_settled(tokens)),
         );

@@ -337,7 +337,7 @@ impl PoolHandler for ChannelPool {
     }
 
     /// Saves the cursors of all settled messages.
-    async fn finish(&mut self) {
+    async fn finish(&mut self, _deadline: Instant) {
         let cursors = self.worker.unsaved_cursors(CursorScope::All);
         let in_flight = self.worker.in_flight();
         if !cursors.is_empty()

@@ -16,6 +16,8 @@ use wk_os::file::{MODE_PRIVATE, ignore_not_found, sync_dir};
 use wk_telemetry::Damaged;
 use wk_types::Incarnation;
 
+use crate::limits::NOTICE_FILE_AGE_MAX;
+
 const COUNT_BYTES: usize = 8;
 
 /// Content of the file of a process that has ended.
@@ -67,10 +69,18 @@ impl NoticeFile {
         sync_dir(&self.dir)
     }
 
-    /// Reads and removes one file of a process that has ended. `None`: there is none.
+    /// Removes the files of all processes that have ended, because no endpoint wants their event any more.
+    pub fn remove_orphans(&self) -> io::Result<()> {
+        while self.take_orphan()?.is_some() {}
+        Ok(())
+    }
+
+    /// Reads and removes one file of a process that has ended. `None`: there is none. A file that cannot be read is an
+    /// error only if there is no other one.
     pub(super) fn take_orphan(&self) -> io::Result<Option<Orphan>> {
+        let mut outcome = Ok(None);
         if !self.dir.exists() {
-            return Ok(None);
+            return outcome;
         }
         for entry in fs::read_dir(&self.dir)? {
             let entry = entry?;
@@ -78,13 +88,13 @@ impl NoticeFile {
                 continue;
             }
             match take_unlocked(&entry.path()) {
-                Ok(bytes) => return Ok(Some(decode(&bytes))),
+                Ok(orphan) => return Ok(Some(orphan)),
                 // Its process runs, or another worker was faster.
                 Err(err) if matches!(err.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::NotFound) => {}
-                Err(err) => return Err(err),
+                Err(err) => outcome = Err(err),
             }
         }
-        Ok(None)
+        outcome
     }
 
     fn open(&mut self) -> io::Result<&File> {
@@ -101,13 +111,20 @@ impl NoticeFile {
     }
 }
 
-fn take_unlocked(path: &Path) -> io::Result<Bytes> {
+/// Notices that are too old to be sent count as lost.
+fn take_unlocked(path: &Path) -> io::Result<Orphan> {
     let mut file = File::open(path)?;
     file.try_lock()?;
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes)?;
+    let age = file.metadata()?.modified()?.elapsed().unwrap_or_default();
     fs::remove_file(path)?;
-    Ok(bytes.into())
+    let orphan = decode(&bytes.into());
+    if age > NOTICE_FILE_AGE_MAX {
+        let lost_count = orphan.lost_count.saturating_add(orphan.items.len() as u64);
+        return Ok(Orphan { items: Vec::new(), lost_count });
+    }
+    Ok(orphan)
 }
 
 /// A file that was cut off counts as at least one loss.
@@ -127,6 +144,8 @@ fn decode(bytes: &Bytes) -> Orphan {
 
 #[cfg(test)]
 mod tests {
+    use std::time::SystemTime;
+
     use wk_link::Kind;
 
     use super::*;
@@ -157,6 +176,21 @@ mod tests {
         assert_eq!(bytes, [vec![0; COUNT_BYTES], spool::encode(&items)].concat());
         assert_eq!(decode(&bytes), Orphan { items, lost_count: 0 });
         assert_eq!(decode(&bytes.slice(..bytes.len() - 1)), Orphan { items: Vec::new(), lost_count: 1 });
+    }
+
+    #[test]
+    fn old_notices_are_lost_and_an_unreadable_file_hides_no_other() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = |incarnation| NoticeFile::new(dir.path().into(), "msg.offline", incarnation);
+        for number in 0..9 {
+            fs::create_dir(dir.path().join(format!("msg.offline.folder{number}"))).unwrap();
+        }
+        let mut stopping = file(1);
+        stopping.save(&[(Kind::Offline, Bytes::from_static(b"body"))], 2).unwrap();
+        stopping.open().unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        drop(stopping);
+        assert_eq!(file(2).take_orphan().unwrap(), Some(Orphan { items: Vec::new(), lost_count: 3 }));
+        assert!(file(2).take_orphan().is_err());
     }
 
     #[test]

@@ -53,6 +53,8 @@ struct Share {
 pub(super) struct WaitQueue {
     entries: BTreeMap<u64, Entry>,
     last_seq: u64,
+    /// Sequence number of the last notice that was taken over from another process.
+    last_adopted_seq: u64,
     held: VecDeque<HeldToken>,
     shares: HashMap<u64, Share>,
     /// Bytes and source of each share.
@@ -83,13 +85,18 @@ impl WaitQueue {
         self.held.len()
     }
 
-    /// Number of notices that count as lost if the process dies now. 0 until a token is returned early, because senders
-    /// repeat the items that are not settled.
+    /// Number of notices that count as lost if the process dies now. 0 while senders would repeat all of them, because
+    /// their items are not settled.
     pub(super) fn at_risk_count(&self) -> u64 {
-        match self.entries.first_key_value() {
-            Some((_, oldest)) if oldest.queued_ms + NOTICE_HOLD_MS <= self.now_ms => self.entries.len() as u64,
-            _ => 0,
-        }
+        let Some((seq, oldest)) = self.entries.first_key_value() else { return 0 };
+        let is_settled = *seq <= self.last_adopted_seq || oldest.queued_ms + NOTICE_HOLD_MS <= self.now_ms;
+        if is_settled { self.entries.len() as u64 } else { 0 }
+    }
+
+    /// Adds a notice of a process that has ended.
+    pub(super) fn adopt(&mut self, item: SpoolItem) {
+        self.push(item, 0);
+        self.last_adopted_seq = self.last_seq;
     }
 
     /// Adds a notice. Above the limit, the source with the most bytes loses its oldest notices.
@@ -239,6 +246,17 @@ mod tests {
         queue.tick(NOTICE_WAIT_MS_MAX);
         assert!(queue.is_empty());
         assert_eq!(queue.losses, Losses { expired: 1, ..Losses::default() });
+    }
+
+    #[test]
+    fn adopted_notice_is_at_risk_at_once() {
+        let mut queue = WaitQueue::new(1 << 20, 0);
+        queue.adopt(personal("ann", "ben"));
+        let (_, last_seq) = queue.oldest(usize::MAX);
+        assert_eq!(queue.at_risk_count(), 1);
+        queue.push(personal("ann", "cy"), 2);
+        queue.on_stored(last_seq);
+        assert_eq!(queue.at_risk_count(), 0);
     }
 
     #[test]

@@ -140,11 +140,14 @@ impl Spooler {
 
     async fn adopt_orphans(&self, file: &Arc<Mutex<NoticeFile>>) -> io::Result<()> {
         while let Some(orphan) = run_blocking(file, |file| file.take_orphan()).await? {
-            for item in orphan.items {
-                self.push(item, 0);
-            }
-            let mut queue = self.queue.lock();
-            queue.losses.exit = queue.losses.exit.saturating_add(orphan.lost_count);
+            self.update(|queue| {
+                for item in orphan.items {
+                    queue.adopt(item);
+                }
+                queue.losses.exit = queue.losses.exit.saturating_add(orphan.lost_count);
+                Vec::new()
+            });
+            self.pushed.notify_one();
         }
         Ok(())
     }

@@ -189,11 +189,11 @@ impl PoolHandler for PushPool {
     }
 
     /// Writes confirmed commands. Reports all missed messages now, because the next process does not know them.
-    async fn finish(&mut self) {
+    async fn finish(&mut self, deadline: Instant) {
         self.worker.retain_owned(|_| false);
         let far_future = Now { mono_ms: u64::MAX, ..now() };
         if self.worker.report_missed(far_future, &mut self.links) {
-            let deadline = Instant::now() + DRAIN_TIMEOUT / 4;
+            let deadline = deadline.min(Instant::now() + DRAIN_TIMEOUT / 4);
             while let Some(notices) =
                 self.links.notices.as_mut().filter(|notices| notices.pending_count() > 0 && Instant::now() < deadline)
             {
@@ -201,6 +201,8 @@ impl PoolHandler for PushPool {
                 sleep(TICK_INTERVAL).await;
             }
         }
+        // This saves the notices that still wait. The next step may not end while the cluster is stuck.
+        self.links.notices = None;
         let failed = write_acks(self.cluster.clone(), self.worker.command_acks.take()).await;
         if !failed.is_empty() {
             tracing::warn!(

@@ -238,7 +238,7 @@ impl PoolHandler for UserPool {
     }
 
     /// Writes the last changes to the file of reported connections.
-    async fn finish(&mut self) {
+    async fn finish(&mut self, _deadline: tokio::time::Instant) {
         if let Some(write) = self.links.reporter.as_mut().and_then(|reporter| reporter.file.next_write())
             && let Err(err) = run_write(write).await
         {

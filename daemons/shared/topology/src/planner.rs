@@ -452,20 +452,19 @@ impl Planner {
     /// A node with other settings or too little CPU, or one that has only just become fit or has stalled, gets shards
     /// only if there is no better one.
     fn drawbacks(&self, map: &ShardMap, view: &ClusterView<'_>, node: &NodeReport) -> (bool, bool, bool) {
-        let is_new = map.owned_shard_count(node.id) == 0
-            && (self.returns.has_just_stalled(view.now, node)
-                || self.fitness_age(node.id, view.now) < self.delays.stable_after);
-        (node.has_other_settings, node.lacks_cpu, is_new)
+        let is_new =
+            map.owned_shard_count(node.id) == 0 && self.fitness_age(node.id, view.now) < self.delays.stable_after;
+        (node.has_other_settings, node.lacks_cpu, is_new || self.returns.has_just_stalled(view.now, node))
     }
 }
 
-/// Leaves the other shards where they are while some have to leave an unfit node. Such a move may time out repeatedly,
+/// Leaves the other shards where they are while some have to leave a faulty node. Such a move may time out repeatedly,
 /// and all its shards wait each time.
 fn postpone_balancing(map: &ShardMap, up: &[&NodeReport], best_fitness: Fitness, targets: &mut [NodeId]) {
     let mut is_leaving = Vec::new();
     for (shard, target) in targets.iter().enumerate() {
         let mut owners = up.iter().filter(|node| node.id != *target && map.is_owner(node.id, shard));
-        is_leaving.push(owners.any(|node| node.fitness > best_fitness));
+        is_leaving.push(owners.any(|node| node.fitness > best_fitness.max(Fitness::Drained)));
     }
     if !is_leaving.contains(&true) {
         return;

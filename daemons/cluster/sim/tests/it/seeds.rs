@@ -92,6 +92,7 @@ mod further_seeds {
     fn rare_cases_with_tunnel_faults_or_a_replacement_recover() {
         let cases = [
             (Scenario::random_with_tunnel_faults(289), "an owner waits for a node with more faulty tunnels"),
+            (Scenario::random_with_tunnel_faults(382), "a node that stalls returns, because a shard needs it"),
             (Scenario::random_with_replacement(160), "the successor sees its term before its monitor does"),
             (Scenario::random_with_replacement(255), "new voters give a majority to a shard that the status names"),
             (Scenario::random_with_replacement(469), "most of the planned voters have just been cut off"),

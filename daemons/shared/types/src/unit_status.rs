@@ -7,3 +7,5 @@ pub const READY: &str = "ready";
 pub const PROBLEM_PREFIX: &str = "says that";
 /// Start of the line of a starting daemon that waits for others.
 pub const WAITING_PREFIX: &str = "waiting";
+/// Start of the line of a daemon whose start waits for other nodes or for its disk. Its unit may be active already.
+pub const BLOCKED_PREFIX: &str = "waits";

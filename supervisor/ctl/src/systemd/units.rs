@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use wk_proto::node::v1::State;
 use wk_proto::supervisor::v1 as pb;
-use wk_types::unit_status::{PROBLEM_PREFIX, READY, WAITING_PREFIX};
+use wk_types::unit_status::{BLOCKED_PREFIX, PROBLEM_PREFIX, READY, WAITING_PREFIX};
 use wk_types::{Daemon, Exit, InstanceName, Pool};
 
 use crate::failure::Failure;
@@ -84,6 +84,7 @@ fn to_instance_status(properties: &BTreeMap<&str, &str>, now_us: u64) -> Option<
         ("active" | "reloading", _) if status_text.starts_with(PROBLEM_PREFIX) => {
             (State::Degraded, status_text.to_owned())
         }
+        ("active", _) if status_text.starts_with(BLOCKED_PREFIX) => (State::Starting, status_text.to_owned()),
         // The daemon that serves the node table names missing daemons in its status text.
         ("active" | "reloading", _) => {
             (State::Ready, if status_text == READY { String::new() } else { status_text.to_owned() })
@@ -231,5 +232,7 @@ mod tests {
         assert_eq!(overall_state(&instances), "starting");
         assert_eq!(overall_state(&instances[..1]), "ready");
         assert_eq!(overall_state(&instances[4..]), "down");
+        let restored = block("wk-cluster.service", "active", "running", "waits, because another cluster has answered");
+        assert_eq!(overall_state(&parse_show_output(&restored, 3_000_000)), "starting");
     }
 }

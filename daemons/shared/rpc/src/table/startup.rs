@@ -1,4 +1,4 @@
-//! Asks a cluster daemon that is starting what it waits for.
+//! Asks the local cluster daemon whether its start waits, and for what.
 
 use tokio::time::timeout;
 use wk_proto::lifecycle::v1::WaitsRequest;

@@ -3,8 +3,10 @@
 use tokio::time::sleep;
 use wk_cluster_peer::limits::WAIT_REPORT_INTERVAL;
 use wk_cluster_state::cluster::ClusterState;
+use wk_types::NodeId;
 
-use super::{OpenError, wait_for_removal};
+use super::OpenError;
+use super::storage::find_removal;
 use crate::config::Config;
 
 const WAIT_REASON: &str =
@@ -19,12 +21,13 @@ pub(super) async fn wait_for_membership(
     cluster_state: &ClusterState,
     on_waiting: &impl Fn(String),
 ) -> Result<(), OpenError> {
+    let mut removal = Box::pin(watch_removal(config));
     loop {
-        // Cancel-safe: the question about a removal is asked again in each round, and the other futures only wait.
+        // Cancel-safe: the second future is kept and polled again, and the others only wait.
         tokio::select! {
             biased;
             () = cluster_state.wait_for_member(config.node) => break,
-            node = Box::pin(wait_for_removal(config)) => return Err(OpenError::NodeRemoved { node }),
+            node = &mut removal => return Err(OpenError::NodeRemoved { node }),
             () = sleep(WAIT_REPORT_INTERVAL) => on_waiting(WAIT_REASON.to_owned()),
         }
     }
@@ -32,4 +35,14 @@ pub(super) async fn wait_for_membership(
         return Err(OpenError::NodeRemoved { node: config.node });
     }
     Ok(())
+}
+
+/// Asks at intervals, because the node may be removed while it waits.
+async fn watch_removal(config: &Config) -> NodeId {
+    loop {
+        if let Some(node) = find_removal(config).await {
+            return node;
+        }
+        sleep(WAIT_REPORT_INTERVAL).await;
+    }
 }

@@ -102,17 +102,23 @@ async fn check_seed_clusters(config: &Config, links: &PeerLinks, local_cluster: 
 /// Completes if the other nodes say that this node was removed from their cluster, and returns its id. Its own replicas
 /// may never show that, because the other nodes no longer send it anything.
 pub(crate) async fn wait_for_removal(config: &Config) -> NodeId {
-    if let Some(identity) = Identity::read(&config.dir) {
-        let sender = if config.peers.auto_id { UNASSIGNED } else { config.node };
-        match open_dial_only_links(LinkSettings { address_file: None, ..link_settings(config, sender) }) {
-            Ok(links) if join::was_removed(&links, &config.peers, &identity).await => return identity.node,
-            Ok(_) => {}
-            Err(err) => {
-                tracing::warn!(err = wk_os::error::error_chain(&err), "cannot ask whether this node is still a member")
-            }
+    match find_removal(config).await {
+        Some(node) => node,
+        None => std::future::pending().await,
+    }
+}
+
+/// Asks the other nodes until one knows. Returns the id of this node if it was removed.
+pub(super) async fn find_removal(config: &Config) -> Option<NodeId> {
+    let identity = Identity::read(&config.dir)?;
+    let sender = if config.peers.auto_id { UNASSIGNED } else { config.node };
+    match open_dial_only_links(LinkSettings { address_file: None, ..link_settings(config, sender) }) {
+        Ok(links) => join::was_removed(&links, &config.peers, &identity).await.then_some(identity.node),
+        Err(err) => {
+            tracing::warn!(err = wk_os::error::error_chain(&err), "cannot ask whether this node is still a member");
+            None
         }
     }
-    std::future::pending().await
 }
 
 fn link_settings(config: &Config, node: NodeId) -> LinkSettings {

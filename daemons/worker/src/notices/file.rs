@@ -71,7 +71,13 @@ impl NoticeFile {
 
     /// Removes the files of all processes that have ended, because no endpoint wants their event any more.
     pub fn remove_orphans(&self) -> io::Result<()> {
-        while self.take_orphan()?.is_some() {}
+        while let Some(Orphan { items, lost_count }) = self.take_orphan()? {
+            tracing::warn!(
+                notices = items.len(),
+                lost_count,
+                "saved webhook events are dropped: no endpoint wants them"
+            );
+        }
         Ok(())
     }
 

@@ -21,7 +21,7 @@ pub struct Health {
     pub stalled_nodes: BTreeSet<NodeId>,
     /// Nodes whose disks have been much slower than most others for [`crate::limits::SLOW_DISK_TIMEOUT`].
     pub slow_disk_nodes: BTreeSet<NodeId>,
-    /// Nodes that have not applied what another one had applied [`crate::limits::STALL_TIMEOUT`] ago.
+    /// Nodes that have not applied what another one had applied one to two [`crate::limits::STALL_TIMEOUT`]s ago.
     pub lagging_nodes: BTreeSet<NodeId>,
 }
 

@@ -143,7 +143,10 @@ impl HealthMonitor {
         // An idle moment is no recovery while the next message would wait for the same node. A long one is, unless
         // the syncs of that node are still late. The node group is exempt: the planner waits for it, so nothing would
         // end its idle time.
-        let Some(late_at) = progress.late_at().filter(|_| group != NODE_GROUP) else { return is_in_time };
+        if group == NODE_GROUP {
+            return is_in_time;
+        }
+        let Some(late_at) = progress.late_at() else { return is_in_time };
         let mut sync_times = voters.iter().filter_map(|id| slow_sync_time(seen.current_state(*id)?));
         let may_repeat = seen.now - late_at < STALL_TIMEOUT || sync_times.any(|time| time > late_after);
         let is_fast = |id| is_fast_follower(seen, id) && !seen.reports_high_latency(preferred, id);

@@ -143,8 +143,13 @@ fn find(reply: &NodesReply, id: u32) -> Option<&NodeState> {
 
 /// Whether a quorum can rely on a node.
 fn is_reliable(node: &NodeState) -> bool {
+    is_healthy(node) && !node.lagging && !lacks_entries(node)
+}
+
+/// Whether a node has no fault that keeps it from catching up.
+fn is_healthy(node: &NodeState) -> bool {
     let can_store = node.cannot_store.is_empty() && node.damaged.is_empty() && !node.slow_disk;
-    is_reachable(node) && !node.down && can_store && !node.lagging && !lacks_entries(node)
+    is_reachable(node) && !node.down && can_store
 }
 
 /// Whether a node has yet to fetch lost entries. A past loss of messages is reported for days, but leaves no gap.

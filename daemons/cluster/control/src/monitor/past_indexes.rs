@@ -13,28 +13,29 @@ use crate::observation::Observation;
 /// The highest applied index of each group, at two earlier times.
 #[derive(Debug, Default)]
 pub(super) struct PastIndexes {
-    /// At least [`STALL_TIMEOUT`] old.
+    /// From [`STALL_TIMEOUT`] before `newer`.
     older: Vec<u64>,
-    newer: Option<(Instant, Vec<u64>)>,
+    newer: Vec<u64>,
+    sampled_at: Option<Instant>,
+    lagging: BTreeSet<NodeId>,
 }
 
 impl PastIndexes {
-    /// Returns the reachable members with a replica that has not reached the older index of its group.
+    /// Returns the reachable members with a replica that has not reached the older index of its group. Such a node then
+    /// has to reach the newer ones, so that a constant lag gives a constant result.
     pub(super) fn lagging_nodes(&mut self, seen: &Observation) -> BTreeSet<NodeId> {
-        if self.newer.as_ref().is_none_or(|(at, _)| *at + STALL_TIMEOUT <= seen.now) {
-            let previous = self.newer.replace((seen.now, highest_indexes(seen)));
-            self.older = previous.map(|(_, indexes)| indexes).unwrap_or_default();
+        if self.sampled_at.is_none_or(|at| at + STALL_TIMEOUT <= seen.now) {
+            self.sampled_at = Some(seen.now);
+            self.older = std::mem::replace(&mut self.newer, highest_indexes(seen));
         }
-        let mut lagging = BTreeSet::new();
-        for member in seen.members.list() {
-            let Some(state) = seen.current_state(member.id) else { continue };
-            let mut indexes = (0..).map(GroupId).zip(state.applied.iter().zip(&self.older));
-            if indexes.any(|(group, (index, past))| (1..*past).contains(index) && seen.members.keeps(member.id, group))
-            {
-                lagging.insert(member.id);
+        let previous = std::mem::take(&mut self.lagging);
+        for id in seen.members.list().iter().map(|member| member.id) {
+            let required = if previous.contains(&id) { &self.newer } else { &self.older };
+            if applied_indexes(seen, id).zip(required).any(|(index, required)| (1..*required).contains(&index)) {
+                self.lagging.insert(id);
             }
         }
-        lagging
+        self.lagging.clone()
     }
 }
 
@@ -42,10 +43,15 @@ impl PastIndexes {
 fn highest_indexes(seen: &Observation) -> Vec<u64> {
     let mut highest = vec![0; seen.local_state.applied.len()];
     for member in seen.members.list().iter().filter(|member| !seen.members.is_down(member.id)) {
-        let Some(state) = seen.current_state(member.id) else { continue };
-        for (highest, index) in highest.iter_mut().zip(&state.applied) {
-            *highest = (*index).max(*highest);
+        for (highest, index) in highest.iter_mut().zip(applied_indexes(seen, member.id)) {
+            *highest = index.max(*highest);
         }
     }
     highest
+}
+
+/// Applied index of a reachable node in each group. 0: it has no replica, or should have none.
+fn applied_indexes(seen: &Observation, id: NodeId) -> impl Iterator<Item = u64> {
+    let indexes = seen.current_state(id).into_iter().flat_map(|state| &state.applied);
+    (0..).zip(indexes).map(move |(group, index)| if seen.members.keeps(id, GroupId(group)) { *index } else { 0 })
 }

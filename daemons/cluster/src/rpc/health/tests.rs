@@ -126,11 +126,15 @@ fn only_reliable_voters_of_the_worst_group_are_spare() {
 
 #[test]
 fn no_node_may_fail_while_one_is_seconds_behind() {
-    let reply = NodesReply { nodes: (1..=3).map(node).collect(), shards: 1, ..NodesReply::default() };
-    let health = Health { outages: vec![None], lagging_nodes: [NodeId(3)].into(), ..Health::default() };
-    let reply = assess_availability(reply, &[vec![1, 2, 3]], &health);
-    assert_eq!((reply.may_fail, reply.no_majority), (0, false));
-    assert_eq!(reply.remedy.unwrap().text, "Stop no node yet: wait until the replicas on node 3 are in sync.");
+    let remedy = |third| {
+        let reply = NodesReply { nodes: vec![node(1), node(2), third], shards: 1, ..NodesReply::default() };
+        let health = Health { outages: vec![None], lagging_nodes: [NodeId(3)].into(), ..Health::default() };
+        let reply = assess_availability(reply, &[vec![1, 2, 3]], &health);
+        assert_eq!((reply.may_fail, reply.no_majority), (0, false));
+        reply.remedy.unwrap().text
+    };
+    assert_eq!(remedy(node(3)), "Stop no node yet: wait until the replicas on node 3 are in sync.");
+    assert!(remedy(NodeState { slow_disk: true, ..node(3) }).contains("solve the problem of node 3"));
 }
 
 #[test]

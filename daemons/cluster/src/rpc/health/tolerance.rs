@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use wk_proto::cluster::v1::{NodeState, NodesReply};
 use wk_proto::{Reason, reasons};
 
-use super::{find, format_list, is_reachable, is_reliable, lacks_entries};
+use super::{find, format_list, is_healthy, is_reachable, is_reliable, lacks_entries};
 
 /// Fewest nodes with which one may fail.
 const FAILOVER_NODES_MIN: usize = 3;
@@ -63,7 +63,7 @@ fn remedy(reply: &NodesReply, groups: &[Vec<u32>]) -> Reason {
     for node in missing_nodes(reply, groups) {
         if !is_reachable(node) {
             unreachable.push(node.id);
-        } else if is_reliable(node) || lacks_entries(node) || (node.lagging && !node.down) {
+        } else if is_healthy(node) || lacks_entries(node) {
             syncing.push(node.id);
         } else {
             faulty.push(node.id);

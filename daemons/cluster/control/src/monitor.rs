@@ -149,7 +149,7 @@ impl HealthMonitor {
         let Some(late_at) = progress.late_at() else { return is_in_time };
         let mut sync_times = voters.iter().filter_map(|id| slow_sync_time(seen.current_state(*id)?));
         let may_repeat = seen.now - late_at < STALL_TIMEOUT || sync_times.any(|time| time > late_after);
-        let is_fast = |id| is_fast_follower(seen, id) && !seen.reports_high_latency(preferred, id);
+        let is_fast = |id| is_fast_follower(seen, id) && has_fast_link(seen, preferred, id);
         is_in_time && (!may_repeat || has_quorum(voters, preferred, is_fast))
     }
 
@@ -168,6 +168,10 @@ impl HealthMonitor {
 /// Whether a leader has a quorum with those of its followers that are fast.
 fn has_quorum(voters: &[NodeId], leader: NodeId, is_fast: impl Fn(NodeId) -> bool) -> bool {
     voters.iter().filter(|id| **id == leader || is_fast(**id)).count() > voters.len() / 2
+}
+
+fn has_fast_link(seen: &Observation, id: NodeId, other: NodeId) -> bool {
+    !seen.reports_link_fault(id, other) && !seen.reports_high_latency(id, other)
 }
 
 fn is_fast_follower(seen: &Observation, id: NodeId) -> bool {
@@ -323,13 +327,11 @@ impl Round<'_> {
         for (&group, &leader) in candidates {
             let replicates = self.is_behind_a_follower(group, leader);
             let works = |id| !suspects.contains(&id) || (id == leader && replicates);
-            let has_fast_link =
-                |id, other| !seen.reports_link_fault(id, other) && !seen.reports_high_latency(id, other);
             if self.is_running(leader)
                 && suspects.contains(&leader)
                 && (group == NODE_GROUP || !seen.members.is_down(leader))
                 && self.has_healthy_majority(self.voters(group), |id, other| {
-                    works(id) && works(other) && has_fast_link(id, other)
+                    works(id) && works(other) && has_fast_link(seen, id, other)
                 })
             {
                 blamed.insert(leader);

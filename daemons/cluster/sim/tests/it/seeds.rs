@@ -96,6 +96,7 @@ mod further_seeds {
             (Scenario::random_with_replacement(160), "the successor sees its term before its monitor does"),
             (Scenario::random_with_replacement(255), "new voters give a majority to a shard that the status names"),
             (Scenario::random_with_replacement(469), "most of the planned voters have just been cut off"),
+            (Scenario::random_with_replacement(558), "the leader does not reach its only fast follower"),
             (Scenario::random_with_replacement(1_385), "the planned voters need a node with a stuck disk"),
             (Scenario::random_with_replacement(1_259), "a quorum needs a disk whose syncs take 2 s"),
             (Scenario::random_with_replacement(1_286), "a node has waited for one that was just marked as down"),

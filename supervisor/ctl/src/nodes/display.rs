@@ -116,7 +116,9 @@ fn replica_status(node: &NodeState) -> String {
         _ if node.silent_ms.is_none_or(|silent_ms| silent_ms > UNREACHABLE_AFTER_MS) => "unknown".to_owned(),
         _ if !node.damaged.is_empty() => "has a damaged file".to_owned(),
         (0, 0) => "in sync".to_owned(),
-        (0, behind) if behind < IN_FLIGHT_ENTRIES_MAX && state_label(node) == "up" => "in sync".to_owned(),
+        (0, behind) if behind < IN_FLIGHT_ENTRIES_MAX && !node.lagging && state_label(node) == "up" => {
+            "in sync".to_owned()
+        }
         (0, behind) => format!("{behind} entries behind"),
         (missing, _) => format!("has {} of {} groups", node.groups.saturating_sub(missing), node.groups),
     }
@@ -217,4 +219,16 @@ pub(super) fn render_table(reply: &NodesReply, width: Option<usize>) -> String {
 
 fn is_reported(reply: &NodesReply, node: &NodeState, reason: &str) -> bool {
     reply.problems.iter().any(|problem| problem.node == node.id && problem.text.contains(reason))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replica_that_lacks_few_but_old_entries_is_not_in_sync() {
+        let node = NodeState { silent_ms: Some(0), has_all_replicas: true, lag_entries: 3, ..NodeState::default() };
+        assert_eq!(replica_status(&node), "in sync");
+        assert_eq!(replica_status(&NodeState { lagging: true, ..node }), "3 entries behind");
+    }
 }

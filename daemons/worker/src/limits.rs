@@ -268,7 +268,7 @@ pub const NOTICE_BATCH_BYTES: usize = 512 << 10;
 pub const NOTICE_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Interval at which a worker looks for notices that another worker of its pool has left.
 pub const NOTICE_FILE_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Such notices are dropped if they are older, like those in the spool.
+/// Saved notices are dropped after this time. The api keeps the rows of its spool equally long.
 pub const NOTICE_FILE_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// Reports of connections whose tokens are not returned yet. Further ones wait. The smallest queue holds that many.
 pub const ONLINE_REPORTS_PENDING_MAX: usize = 65_536;

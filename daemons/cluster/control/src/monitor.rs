@@ -140,12 +140,11 @@ impl HealthMonitor {
         let Some((applied, last)) = indexes else { return false };
         let late_after = OUTAGE_AFTER.min(SLOW_SYNC_THRESHOLD + seen.write_time());
         let is_in_time = progress.update(seen.now, applied, last, late_after);
-        // An idle moment is no recovery while the next message would wait for the same node. A long one is, unless
-        // the syncs of that node are still late. The node group is exempt: the planner waits for it, so nothing would
-        // end its idle time.
+        // The planner waits for the node group, so no commit would ever show its recovery.
         if group == NODE_GROUP {
             return is_in_time;
         }
+        // After a late commit, an idle group has not recovered while its next commit would wait for a slow follower.
         let Some(late_at) = progress.late_at() else { return is_in_time };
         let mut sync_times = voters.iter().filter_map(|id| slow_sync_time(seen.current_state(*id)?));
         let may_repeat = seen.now - late_at < STALL_TIMEOUT || sync_times.any(|time| time > late_after);

@@ -23,7 +23,7 @@ pub const RECONNECT_BACKOFF: Backoff = Backoff::new(RECONNECT_DELAY_MIN, RECONNE
 pub const CALLS_IN_FLIGHT_MAX: usize = 4096;
 /// Deadline of a control call.
 pub const CONTROL_DEADLINE: Duration = Duration::from_secs(5);
-/// Time limit of the question what a daemon waits for. It delays each command that needs a frozen daemon.
+/// Timeout of the call that asks why a start waits. If the cluster daemon is frozen, commands take this much longer.
 pub const WAIT_REASON_TIMEOUT: Duration = Duration::from_secs(1);
 /// Deadline of a lookup.
 pub const LOOKUP_DEADLINE: Duration = Duration::from_secs(2);

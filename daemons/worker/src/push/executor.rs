@@ -201,7 +201,7 @@ impl PoolHandler for PushPool {
                 sleep(TICK_INTERVAL).await;
             }
         }
-        // This saves the notices that still wait. The next step may not end while the cluster is stuck.
+        // Dropping the sender saves its waiting notices. It comes first, because the write hangs on a stuck cluster.
         self.links.notices = None;
         let failed = write_acks(self.cluster.clone(), self.worker.command_acks.take()).await;
         if !failed.is_empty() {

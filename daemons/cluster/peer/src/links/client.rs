@@ -301,7 +301,7 @@ pub(super) async fn request_join(
     request: pb::JoinRequest,
 ) -> Result<pb::JoinReply, HandshakeError> {
     let mut conn = shared.connect(address, None, Purpose::Join).await?;
-    // A member only asks a question, perhaps from links that have no lasting address.
+    // A request with `former_id` does not join. Its sender may listen on a temporary port, which nobody should learn.
     let address = if request.former_id == 0 { shared.advertised_address(&mut conn) } else { String::new() };
     let request = pb::JoinRequest { address, ..request };
     frame::write(

@@ -166,6 +166,7 @@ pub(crate) async fn add_to_page(
         first_message_seq: first.message_seq,
         last_message_seq: last.message_seq,
         limit: u32::try_from((PAGE_REACTIONS_MAX / page.len()).min(MESSAGE_REACTIONS_MAX)).unwrap_or(0),
+        ..pb::MessageReactionsRequest::default()
     };
     let reply = memory_budget::read(|| node.call(request.clone()), pb::MessageReactionsReply::encoded_len).await?;
     for stored in reply.reactions {

@@ -23,10 +23,12 @@ pub const LEVEL_RECOVERY: u32 = 9;
 /// changes, reactions, the indexes of mentions, of expiring messages and of messages without the red dot, refusals in
 /// the log, and stored voters.
 pub const LEVEL_CHAT_STATE: u32 = 10;
+/// The index for unread counts, and the totals of reactions.
+pub const LEVEL_COUNTS: u32 = 11;
 /// Newest level that this release knows.
-pub const LEVEL_NEWEST: u32 = LEVEL_CHAT_STATE;
+pub const LEVEL_NEWEST: u32 = LEVEL_COUNTS;
 /// Highest level that a cluster of one node enables automatically.
-pub const LEVEL_SINGLE_NODE_AUTO: u32 = LEVEL_CHAT_STATE;
+pub const LEVEL_SINGLE_NODE_AUTO: u32 = LEVEL_COUNTS;
 
 /// Converts a level to the number that the cluster daemon sends in replies. That number is the level minus 1, because
 /// replies of the first release lack the field, so it reads as 0. Only this function and [`from_wire_level`] use this

@@ -158,8 +158,10 @@ pub(super) fn lookup(request: &pb::LookupRequest, shards: Sharding<'_>) -> Route
 
 pub(super) fn current(request: &pb::CurrentRequest, shards: Sharding<'_>) -> Route {
     let receivers = request.messages.iter().flat_map(|copy| &copy.receivers);
+    // The lists of a channel can hide its chat.
+    let lists = request.messages.iter().filter(|copy| copy.find_muted).map(|copy| shards.of_channel(&copy.channel));
     Route::Read(ReadSet {
-        metadata: sorted(receivers.map(|uid| shards.of_id(uid))),
+        metadata: sorted(receivers.map(|uid| shards.of_id(uid)).chain(lists)),
         messages: sorted(request.messages.iter().map(|copy| shards.of_channel(&copy.channel))),
     })
 }

@@ -36,6 +36,7 @@ connIdleTime: 3m                  # a connection without data for this long is c
 #   deny: [/channel/readers]      # paths that clients cannot use
 #   idleTimeout: 10s              # idle connections are closed after this time; make it longer than the idle timeout of a proxy in front
 #   editFor: 15m                  # users can edit their own messages for this time; not set: never
+#   keepOpenStreams: false        # true: phones also get growing messages in histories and conversations
 #   secret: ""                    # your backend signs tokens of users with it, also if addr is not set; give a list of two while you change it
 # external:                       # addresses that /route returns; not set: those of this machine
 #   ip: ""
@@ -76,6 +77,7 @@ channel:
   subscriberCompressOfCount: 0    # a longer list of receivers is compressed in webhooks; 0: never
   streamTimeout: 10m              # the node ends a stream that has had no event for this long; 0: never
   omitOpenStreams: false          # true: the backend API leaves growing messages out of histories, as phones need
+  membersMayReact: false          # true: members may react where only an allow list may write
 conversation:
   on: true
   syncInterval: 1m                # no effect, accepted for files of the original

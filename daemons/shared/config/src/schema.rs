@@ -301,6 +301,9 @@ section! {
         /// whose text is still being streamed. The SDKs for phones need this, because they keep the first version of a
         /// message, which is empty.
         omit_open_streams: bool = false, "omitOpenStreams" => restart(ALL);
+        /// True: members may react in a channel in which only an allow list may write, such as one for announcements.
+        /// Bans and deny lists still apply.
+        members_may_react: bool = false, "membersMayReact" => restart(ALL);
         /// No effect: the channel of commands for online users is always `systemcmdonline`. It is accepted so that
         /// files of the original load.
         online_cmd_channel_id: String = "systemcmdonline".into(), "onlineCmdChannelId" => restart(ALL);

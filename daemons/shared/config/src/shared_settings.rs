@@ -13,7 +13,7 @@ use crate::value::ITEM_TERMINATOR;
 /// Keys and whole sections that affect clients and backends.
 /// Nodes of different releases compare them by index, so add new entries at the end and never remove one. A new
 /// key inside one of these sections would change its fingerprint, and must be left out.
-const SHARED_KEYS: [&str; 61] = [
+const SHARED_KEYS: [&str; 63] = [
     "tokenAuthOn",
     "managerToken",
     "managerUID",
@@ -75,6 +75,8 @@ const SHARED_KEYS: [&str; 61] = [
     "channel.omitOpenStreams",
     "webhook.mutedUids",
     "retention.enforceExpire",
+    "channel.membersMayReact",
+    "clients.keepOpenStreams",
 ];
 
 /// Default of `webhook.replayFor` when `webhook.endpoints` is not empty.

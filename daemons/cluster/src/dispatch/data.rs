@@ -36,7 +36,7 @@ use crate::metrics::{Metrics, RefusalReason};
 use crate::read_pool::ReadPool;
 use crate::response::{NodeStatus, PendingResponse};
 use crate::retention::{Remover, channel_usage};
-use crate::routing::{Barrier, Forwarder};
+use crate::routing::{Barrier, Forwarder, OverdueShards};
 
 /// Parts of the node that requests need.
 #[derive(Debug)]
@@ -63,6 +63,7 @@ pub struct Dispatcher {
     pub remover: Remover,
     /// `None`: this node is alone.
     pub barrier: Option<Arc<Barrier>>,
+    pub overdue: Arc<OverdueShards>,
     pub forwarder: Forwarder,
     pub damage: Arc<DamageRecord>,
     pub request_fault: Option<RequestFault>,
@@ -93,7 +94,7 @@ impl Dispatcher {
         let (op, responder) = self.refuse_outdated(op, responder)?;
         match self.barrier_if_needed() {
             Some(barrier) => self.route(barrier, op, responder, is_backlogged),
-            None => self.execute(op, responder, is_backlogged),
+            None => self.execute_alone(op, responder, is_backlogged),
         }
     }
 
@@ -336,7 +337,6 @@ impl Dispatcher {
         buckets.sort_unstable();
         let poll_timeout = Duration::from_millis(request.wait_ms.min(JOURNAL_WAIT_MS_MAX));
         let deadline = tokio::time::Instant::now() + poll_timeout;
-        let mut journal_head = channel_group.journal_head().subscribe();
         let mut query = channel_read::JournalQuery {
             group: channel_group.placement().group,
             after: request.after,
@@ -345,6 +345,9 @@ impl Dispatcher {
             omit_messages: request.without_messages,
             include_changes: request.changes,
         };
+        let only_changes = query.wants_only_changes();
+        let head = if only_changes { channel_group.change_head() } else { channel_group.journal_head() };
+        let mut journal_head = head.subscribe();
         let shard = channel_group.placement().shard;
         let groups = u32::from(self.shards.shard_count());
         loop {
@@ -364,7 +367,8 @@ impl Dispatcher {
             query.after = upto;
             let new_rows =
                 journal_head.wait_for(|index| *index > upto || (was_open && channel_group.raft_group().is_none()));
-            if !entries.is_empty() || tokio::time::timeout_at(deadline, new_rows).await.is_err() {
+            let is_cut = only_changes && upto < applied;
+            if !entries.is_empty() || is_cut || tokio::time::timeout_at(deadline, new_rows).await.is_err() {
                 return Ok(pb::JournalReply { entries, upto, groups });
             }
         }

@@ -304,6 +304,7 @@ impl Shards {
             newest_id,
             metrics,
         )
+        .with_change_head(channel_group.change_head().clone())
         .with_observers(self.reclaimer().clone(), self.last_change().clone(), self.expiry_schedule().clone());
         let group = match context.cluster_state.members().replication() {
             // The group exists on other nodes, even if the node that created the cluster has no trace of it.

@@ -114,6 +114,8 @@ pub const ACTIVITY_SORT_CHANNELS_MAX: usize = 50_000;
 pub const EXACT_SIZE_ROWS_MAX: u64 = 1_000;
 /// Maximum number of journal entries in one response.
 pub const JOURNAL_ENTRIES_MAX: u32 = 1_000;
+/// Maximum number of journal rows with new messages that one read of changes skips.
+pub const JOURNAL_SKIPPED_ROWS_MAX: u32 = 50_000;
 /// Size at which a response with records ends early. The caller then requests the rest. Below the largest gRPC message.
 /// Unit: bytes.
 pub const RESPONSE_BYTES_MAX: usize = 6 << 20;

@@ -42,6 +42,7 @@ pub struct ChannelGroup {
     opened: Notify,
     /// Newest journal index that can be read. Long polls wait for it.
     journal_head: watch::Sender<u64>,
+    change_head: watch::Sender<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -69,6 +70,7 @@ impl ChannelGroup {
             in_sync: AtomicBool::new(false),
             opened: Notify::new(),
             journal_head: watch::channel(0).0,
+            change_head: watch::channel(0).0,
         }
     }
 
@@ -79,6 +81,11 @@ impl ChannelGroup {
     /// Newest journal index that readers can see.
     pub fn journal_head(&self) -> &watch::Sender<u64> {
         &self.journal_head
+    }
+
+    /// Newest journal index about a change of messages that this process has applied.
+    pub fn change_head(&self) -> &watch::Sender<u64> {
+        &self.change_head
     }
 
     /// Raft group. `None`: it is not open.
@@ -105,6 +112,7 @@ impl ChannelGroup {
         }
         // Long polls have to continue on another node.
         self.journal_head.send_modify(|_| {});
+        self.change_head.send_modify(|_| {});
     }
 
     /// Whether the replica is close enough to the others to be read. It is set only if the number of replicas has ever

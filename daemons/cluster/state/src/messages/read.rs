@@ -8,11 +8,12 @@ use wk_store::{Cf, ChannelNumber, DataDb, Direction, GroupId, StoreError};
 use wk_types::Bucket;
 
 use super::changes::ChangeRow;
+use super::cursors::WHOLE_GROUP;
 use super::restore_gap::RestoreHistory;
 use super::rows::{ChannelRow, CursorsRow, JournalItem, decode_journal, len_u32};
 use super::writer::check_channel_id;
 use crate::error::RequestRefusal;
-use crate::limits::{JOURNAL_ENTRIES_MAX, RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX};
+use crate::limits::{JOURNAL_ENTRIES_MAX, JOURNAL_SKIPPED_ROWS_MAX, RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX};
 
 /// Bucket and row of a channel. `None`: the channel has no messages.
 ///
@@ -169,6 +170,13 @@ pub struct JournalQuery {
     pub include_changes: bool,
 }
 
+impl JournalQuery {
+    /// Whether the query asks for changes, and for no new messages.
+    pub fn wants_only_changes(&self) -> bool {
+        self.include_changes && matches!(self.buckets[..], [(WHOLE_GROUP, _)])
+    }
+}
+
 /// Part of a journal row that becomes one entry of a response.
 enum JournalPart {
     Messages(JournalItem),
@@ -194,10 +202,20 @@ pub fn read_journal(
     let mut remaining = query.limit;
     let mut result = Ok(());
     let mut reached_end = true;
+    let only_changes = query.wants_only_changes();
+    let mut skipped_count = 0;
     db.scan(Cf::Jrnl, &from, &to, Direction::Forward, |key, value| {
-        if remaining == 0 {
+        if remaining == 0 || skipped_count == JOURNAL_SKIPPED_ROWS_MAX {
             reached_end = false;
             return false;
+        }
+        if only_changes
+            && matches!(ChangeRow::decode(value), Ok(None))
+            && let Some((_, index)) = keys::jrnl_decode(key)
+        {
+            scanned_upto = index;
+            skipped_count += 1;
+            return true;
         }
         match keys::jrnl_decode(key)
             .ok_or(StoreError::Malformed { what: "journal key" })

@@ -52,6 +52,8 @@ pub struct ChannelStateMachine {
     expiry_schedule: ExpirySchedule,
     /// Newest journal index that readers can see.
     journal_head: watch::Sender<u64>,
+    /// Like `journal_head`, for the rows about changes of messages.
+    change_head: watch::Sender<u64>,
     newest_id: NewestIdTracker,
     metrics: ApplyMetrics,
 }
@@ -99,6 +101,7 @@ impl ChannelStateMachine {
             last_change: LastChangeTime::default(),
             expiry_schedule: ExpirySchedule::default(),
             journal_head,
+            change_head: watch::Sender::default(),
             newest_id,
             metrics,
         }
@@ -114,6 +117,12 @@ impl ChannelStateMachine {
         expiry_schedule: ExpirySchedule,
     ) -> Self {
         Self { reclaimer: Some(reclaimer), last_change, expiry_schedule, ..self }
+    }
+
+    /// Reports the index of each journal row about a change to `change_head`, as soon as it can be read.
+    #[must_use]
+    pub fn with_change_head(self, change_head: watch::Sender<u64>) -> Self {
+        Self { change_head, ..self }
     }
 
     /// Returns the state, which is read from its rows at first use.
@@ -153,6 +162,7 @@ impl ChannelStateMachine {
         let mut responses = Vec::with_capacity(entries.len());
         let previous_head = state.cursors.newest_index();
         let mut has_changes = false;
+        let mut change_index = None;
         for entry in entries {
             responses.push(match command::decode(&entry.command) {
                 Ok(command) => {
@@ -173,6 +183,7 @@ impl ChannelStateMachine {
             if let Some(row) = self.overlay.change_row.take() {
                 self.batch.put(Cf::Jrnl, keys::jrnl(self.placement.group, entry.index), row);
                 state.cursors.record_change(entry.index);
+                change_index = Some(entry.index);
             }
         }
         self.put_sys_rows(&mut state, context);
@@ -196,6 +207,9 @@ impl ChannelStateMachine {
         self.cache.trim();
         if head > previous_head {
             self.journal_head.send_replace(head);
+        }
+        if let Some(index) = change_index {
+            self.change_head.send_replace(index);
         }
         Ok(responses)
     }

@@ -105,7 +105,8 @@ pub struct ChannelSend<'a> {
     pub channel_id: &'a str,
     /// Channel id as the sender wrote it, if it cannot be derived (agent channels); else empty.
     pub sender_channel_id: &'a str,
-    /// Receivers of the message; empty: the members of the channel. Only for messages that are not stored.
+    /// Receivers of the message; empty: the members of the channel. Only for messages that are not stored. See also
+    /// [`Self::EXCLUDED_PREFIX`].
     pub receivers: Receivers<'a>,
     /// The message.
     pub message: Message<'a>,
@@ -115,6 +116,10 @@ impl_body!(ChannelSend<'a>: conn, accepted_ms, system_device, channel_type, chan
     message);
 
 impl<'a> ChannelSend<'a> {
+    /// In a command channel, receivers with this prefix mean all members except these users. No user can log in under
+    /// such a name, so a worker that does not know the prefix delivers nothing.
+    pub const EXCLUDED_PREFIX: char = '#';
+
     /// Reads the body. Also returns the bytes of the message, as [`Message::encode`] wrote them, and the bytes after
     /// it: a [`Device`], the reason of a [`RefusedSend`], or nothing.
     ///
@@ -189,6 +194,9 @@ impl Deliver<'_> {
     pub const EDIT_COMMAND_PREFIX: &'static str = "wk.edit.";
     /// Like [`Self::EDIT_COMMAND_PREFIX`], for the command about changed reactions. All connections get it.
     pub const REACTION_COMMAND_PREFIX: &'static str = "wk.reaction.";
+    /// Like [`Self::REACTION_COMMAND_PREFIX`], for the command about expired messages. Hooks are not asked about it.
+    /// UNTIL 0.8: it begins with that prefix, so that a push worker of 0.6 reports no offline receivers.
+    pub const EXPIRY_COMMAND_PREFIX: &'static str = "wk.reaction.expiry.";
 }
 
 /// Selects the connections that get a [`Deliver`].

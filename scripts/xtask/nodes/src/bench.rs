@@ -128,6 +128,13 @@ enum Benchmark {
     Conversations,
     /// CPU time of `/conversations/unread` for 100 users with 200 unread chats each
     Badges,
+    /// CPU time of the badges of 100 members just after 0, 20,000 and 200,000 messages of their group have expired
+    #[command(name = "expired")]
+    BadgesAfterExpiry,
+    /// CPU time of a reaction and of a message in a group with 300 online members, including what their devices fetch
+    ReactionCost,
+    /// Requests, time and CPU time to show the totals of a message with 5,000 reactions
+    ReactionTotals,
     /// Notices to a member while 1,000 others react to one message within a second
     Reactions,
     /// CPU time of the requests that an app sends when it is opened: login, conversations, commands, history
@@ -136,6 +143,9 @@ enum Benchmark {
         /// Program of the original server, to be measured alternately with this build
         #[arg(long, value_name = "FILE")]
         original: Option<PathBuf>,
+        /// Folder with the programs of another build, to be measured alternately with this build
+        #[arg(long = "against", value_name = "DIR", conflicts_with = "original")]
+        baseline: Option<PathBuf>,
     },
     /// Searches in 100,000 messages of a user, and their effect on the SENDs of others
     Search {
@@ -214,8 +224,11 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         Benchmark::Groups => bench.groups(),
         Benchmark::Conversations => bench.conversations(),
         Benchmark::Badges => bench.badges(),
+        Benchmark::BadgesAfterExpiry => bench.badges_after_expiry(),
+        Benchmark::ReactionCost => bench.reaction_cost(),
+        Benchmark::ReactionTotals => bench.reaction_totals(),
         Benchmark::Reactions => bench.reactions(),
-        Benchmark::AppLaunch { original } => bench.app_launch(original.as_deref()),
+        Benchmark::AppLaunch { original, baseline } => bench.app_launch(original.as_deref(), baseline.as_deref()),
         Benchmark::Search { other_messages } => bench.search(*other_messages),
         Benchmark::Plugins => bench.plugins(),
         Benchmark::Scaling => bench.scaling(),
@@ -238,7 +251,7 @@ pub(crate) fn run_pgo_workload(bin_dir: &Path) -> anyhow::Result<()> {
     };
     bench.run_workload("send", &messages::Workload::SEND)?;
     bench.run_workload("fanout", &messages::Workload::FANOUT)?;
-    bench.app_launch(None)?;
+    bench.app_launch(None, None)?;
     bench.latency()
 }
 

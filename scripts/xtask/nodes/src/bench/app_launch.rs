@@ -1,6 +1,6 @@
 //! Benchmark of what apps request when they are opened: login, conversations, commands, history. It measures the CPU
-//! time of all processes of the server for one request. With `--original`, the original server gets the same requests
-//! in turns.
+//! time of all processes of the server for one request. With `--original` or `--against`, the original server or another
+//! build gets the same requests in turns.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,6 +15,7 @@ use xtask::steps::spinner;
 use super::Bench;
 use super::http::{HttpClient, READY_TIMEOUT};
 use super::idle::IdleClients;
+use super::node::BenchNode;
 use super::original::OriginalServer;
 use super::procfs::{Pids, total_cpu_ns};
 use super::report::{Series, as_f64, round};
@@ -49,38 +50,48 @@ type Requests = BTreeMap<String, (&'static str, Value)>;
 
 impl Bench {
     /// CPU time for each kind of request, and for one app launch with 200 groups.
-    pub(super) fn app_launch(&self, original: Option<&Path>) -> anyhow::Result<()> {
+    pub(super) fn app_launch(&self, original: Option<&Path>, baseline: Option<&Path>) -> anyhow::Result<()> {
         self.with_node("opening", &self.config, |node| {
-            let original_server = original
-                .map(|program| OriginalServer::start(program, self.data_dir("original"), "tokenAuthOn: false"))
-                .transpose()?;
-            let ours = ("opening", node.address("api")?, node.address("tcp")?, node.pids());
-            let theirs = original_server.as_ref().map(|original_server| {
-                ("opening-original", original_server.api.clone(), original_server.tcp.clone(), original_server.pids())
-            });
-            let mut servers = Vec::new();
-            for (name, api, tcp, pids) in [ours].into_iter().chain(theirs) {
-                let progress = spinner(&format!("{name}: {} groups with messages", GROUP_COUNTS[2]));
-                let mut server =
-                    BenchTarget { name, http: HttpClient::connect(&api)?, api, tcp, pids, idle_ns_per_s: 0.0 };
-                let requests = server.populate()?;
-                server.idle_ns_per_s = server.cpu_ns(|_| {
-                    sleep(IDLE_TIME);
-                    Ok(())
-                })? / IDLE_TIME.as_secs_f64();
-                progress.finish_and_clear();
-                servers.push((server, requests, Series::new(name)));
+            let ours = BenchTarget::for_node("opening", node)?;
+            if let Some(program) = original {
+                let server = OriginalServer::start(program, self.data_dir("original"), "tokenAuthOn: false")?;
+                let theirs =
+                    BenchTarget::new("opening-original", server.api.clone(), server.tcp.clone(), server.pids())?;
+                self.measure_servers(vec![ours, theirs])
+            } else if let Some(bin_dir) = baseline {
+                self.with_custom_node(
+                    "against",
+                    |other| self.measure_servers(vec![ours, BenchTarget::for_node("opening-against", other)?]),
+                    |dir| BenchNode::start(bin_dir, dir, &self.config),
+                )
+            } else {
+                self.measure_servers(vec![ours])
             }
-            for round in 0..self.runs {
-                self.run_round(round, &mut servers)?;
-            }
-            let medians =
-                servers.into_iter().map(|(.., series)| series.finish()).collect::<anyhow::Result<Vec<_>>>()?;
-            if let [ours, theirs] = &medians[..] {
-                Series::new("opening-ratio").add(ratios(ours, theirs))?;
-            }
-            Ok(())
         })
+    }
+
+    /// Measures the servers in turns. For two servers, also prints the ratios of their medians.
+    fn measure_servers(&self, targets: Vec<BenchTarget>) -> anyhow::Result<()> {
+        let mut servers = Vec::new();
+        for mut server in targets {
+            let progress = spinner(&format!("{}: {} groups with messages", server.name, GROUP_COUNTS[2]));
+            let requests = server.populate()?;
+            server.idle_ns_per_s = server.cpu_ns(|_| {
+                sleep(IDLE_TIME);
+                Ok(())
+            })? / IDLE_TIME.as_secs_f64();
+            progress.finish_and_clear();
+            let series = Series::new(server.name);
+            servers.push((server, requests, series));
+        }
+        for round in 0..self.runs {
+            self.run_round(round, &mut servers)?;
+        }
+        let medians = servers.into_iter().map(|(.., series)| series.finish()).collect::<anyhow::Result<Vec<_>>>()?;
+        if let [ours, theirs] = &medians[..] {
+            Series::new("opening-ratio").add(ratios(ours, theirs))?;
+        }
+        Ok(())
     }
 
     /// Measures each kind of request on all servers, one after the other.
@@ -128,6 +139,14 @@ impl Bench {
 }
 
 impl BenchTarget {
+    fn new(name: &'static str, api: String, tcp: String, pids: Pids) -> anyhow::Result<Self> {
+        Ok(Self { name, http: HttpClient::connect(&api)?, api, tcp, pids, idle_ns_per_s: 0.0 })
+    }
+
+    fn for_node(name: &'static str, node: &BenchNode) -> anyhow::Result<Self> {
+        Self::new(name, node.address("api")?, node.address("tcp")?, node.pids())
+    }
+
     /// CPU time that `work` costs the server, without what it needs when idle. Unit: ns.
     fn cpu_ns(&mut self, work: impl FnOnce(&mut HttpClient) -> anyhow::Result<()>) -> anyhow::Result<f64> {
         let before = total_cpu_ns(&self.pids);
@@ -210,7 +229,7 @@ fn format_last_seq(conversation: &Value) -> Option<String> {
     Some(format!("{}:2:{}", conversation["channel_id"].as_str()?, conversation["last_msg_seq"]))
 }
 
-/// Ratio of our CPU time to that of the original, for each kind of request.
+/// Ratio of our CPU time to that of the other server, for each kind of request.
 fn ratios(ours: &Value, theirs: &Value) -> Value {
     let kinds = ours.as_object().into_iter().flatten().filter(|(kind, _)| kind.ends_with("_us"));
     let mut ratios = BTreeMap::new();

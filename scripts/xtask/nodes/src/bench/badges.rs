@@ -1,6 +1,8 @@
 //! Benchmark of `/conversations/unread` in its worst case: every chat is unread, and no two users share a channel.
 //! Also measures `/conversations/settings/list` for the same users.
 
+mod expired;
+
 use anyhow::ensure;
 use serde_json::{Value, json};
 use xtask::steps::spinner;

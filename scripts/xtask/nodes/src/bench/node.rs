@@ -33,8 +33,10 @@ impl BenchNode {
     /// Starts a node with the data in `dir`, which may be empty. Returns when it is ready.
     pub(super) fn start(bin_dir: &Path, dir: &Path, extra_config: &str) -> anyhow::Result<Self> {
         fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
-        // Socket paths must be short, so the runtime folder is not below the target folder.
-        let base = std::env::temp_dir().join(format!("wk-bench-{}", std::process::id()));
+        // Socket paths must be short, so the runtime folder is not below the target folder. Nodes with other data can
+        // run at the same time.
+        let name = dir.file_name().context("the data folder has no name")?;
+        let base = std::env::temp_dir().join(format!("wk-{}", name.display()));
         fs::create_dir_all(&base).with_context(|| format!("create {}", base.display()))?;
         let file = dir.join("wukongim.yaml");
         fs::write(&file, render_config(dir, extra_config)).with_context(|| format!("write {}", file.display()))?;

@@ -1,4 +1,8 @@
-//! Benchmark of a burst of reactions to one message. It counts the notices that an online member gets.
+//! Benchmarks of reactions. The one in this file sends a burst of reactions to one message, and counts the notices that
+//! an online member gets.
+
+mod online;
+mod totals;
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -6,6 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{anyhow, ensure};
 use serde_json::{Value, json};
 use wk_testkit::client::{Client, Event, Login};
+use wk_testkit::http::Api;
 
 use super::Bench;
 use super::http::HttpClient;
@@ -20,11 +25,21 @@ const REACTIONS: u32 = 1_000;
 const CONNECTIONS: usize = 100;
 /// After this time without a notice, no more are expected.
 const QUIET_TIME: Duration = Duration::from_secs(3);
+/// Opens the client HTTP API, and keeps idle connections open.
+const CLIENT_PORT_CONFIG: &str =
+    "tokenAuthOn: true\nconnIdleTime: 1h\nclients: {addr: '127.0.0.1:0', idleTimeout: 1h}\n";
+const TOKEN: &str = "secret";
 
 impl Bench {
     pub(super) fn reactions(&self) -> anyhow::Result<()> {
         self.run_series("reactions", |_| self.with_node("reactions", &self.config, measure))
     }
+}
+
+/// Gives the user a token, and returns the user's client of the client HTTP API.
+fn log_in_to_client_port(node: &BenchNode, uid: &str) -> anyhow::Result<Api> {
+    node.post("/user/token", &json!({"uid": uid, "token": TOKEN, "device_flag": 0, "device_level": 0}))?;
+    Api::for_user(format!("http://{}", node.address("clients")?), uid, TOKEN)
 }
 
 fn measure(node: &BenchNode) -> anyhow::Result<Value> {

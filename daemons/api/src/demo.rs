@@ -128,7 +128,6 @@ impl Demo {
             .route("/chatdemo/message/update", post(routes::update_message))
             .route("/chatdemo/channel/messageupdates", post(routes::list_updates))
             .route("/chatdemo/message/react", post(routes::react))
-            .route("/chatdemo/channel/reactions", post(routes::list_reactions))
             .route("/chatdemo/message/readers", post(routes::count_readers))
             .route("/chatdemo/message/search", post(routes::search_messages))
             .route("/chatdemo/ask", post(routes::ask_assistant))

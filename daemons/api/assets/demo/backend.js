@@ -49,7 +49,6 @@ export class Backend {
   update(who, conversation, body) { return this.#request('POST', 'message/update', { who, with: conversation }, { body }); }
   updates(who, conversation, body) { return this.#request('POST', 'channel/messageupdates', { who, with: conversation }, { body }); }
   react(who, conversation, body) { return this.#request('POST', 'message/react', { who, with: conversation }, { body }); }
-  reactions(who, conversation, body) { return this.#request('POST', 'channel/reactions', { who, with: conversation }, { body }); }
   readers(who, conversation, body) { return this.#request('POST', 'message/readers', { who, with: conversation }, { body }); }
   search(who, body, options) { return this.#request('POST', 'message/search', { who }, { body, ...options }); }
   markReadByAssistant(to) { return this.#request('POST', 'assistant/read', { to }); }

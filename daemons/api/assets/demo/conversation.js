@@ -13,6 +13,8 @@ export class Conversation {
   #log = new Map(); #pending = new Map(); #streams = new Map(); #olderUnread = 0;
   /** Newest versions of edited messages, by sequence. An edit may arrive before its message. */
   #edits = new Map();
+  /** Sequences of expired messages, which a late response must not bring back. */
+  #removed = new Set();
   /** Cursor for `/channel/messageupdates`; "0" asks for all edits. */
   cursor = '0';
   /** Everything up to here has come. */
@@ -30,10 +32,11 @@ export class Conversation {
   /** An outgoing message without a sequence. */
   addPending(message) { this.#pending.set(message.no, message); }
 
-  /** A stored message: `{seq, id, no, from, time, version, payload, stream}`. It may come twice, and late. */
+  /** A stored message: `{seq, id, no, from, time, version, payload, stream, expire}`. It may come twice, and late. */
   add(message) {
     this.#pending.delete(message.no);
     if (message.from === this.me) this.readSeq = Math.max(this.readSeq, message.seq);
+    if (this.#removed.has(message.seq)) return;
     if (message.version) this.edit(message);
     const existing = this.#log.get(message.seq);
     if (existing) {
@@ -53,10 +56,25 @@ export class Conversation {
     trim(this.#edits);
   }
 
+  /** Removes a message. Returns whether the server must be asked for the unread count or the mention. */
+  remove(seq) {
+    this.#removed.add(seq);
+    trim(this.#removed);
+    this.#edits.delete(seq);
+    const wasLoaded = this.#log.delete(seq);
+    return seq > this.readSeq && (seq === this.syncedMentionSeq || (!wasLoaded && this.#olderUnread > 0));
+  }
+
+  isRemoved(seq) { return this.#removed.has(seq); }
+
+  get seqs() { return [...this.#log.keys()]; }
+
+  get hasExpiring() { return [...this.#log.values()].some((message) => message.expire); }
+
   /** The history is complete up to here; gaps are deleted messages. */
   markComplete(upTo) {
     this.completeSeq = Math.max(this.completeSeq, upTo);
-    while (this.#log.has(this.completeSeq + 1)) this.completeSeq++;
+    while (this.#log.has(this.completeSeq + 1) || this.isRemoved(this.completeSeq + 1)) this.completeSeq++;
   }
 
   /** Newest sequence that is here. */
@@ -102,18 +120,18 @@ export class Conversation {
   get lines() {
     const lines = new Map();
     for (const seq of [...this.#log.keys()].sort((a, b) => a - b)) {
-      const { id, no, from, time, version = 0, payload, stream } = this.#edits.get(seq) ?? this.#log.get(seq);
+      const { id, no, from, time, version = 0, payload, stream, expire } = this.#edits.get(seq) ?? this.#log.get(seq);
       if (isLine(payload)) {
         const text = stream?.text || payload.content, recalled = payload.type === RECALL;
         // The end of a stream also raises the version, but is no edit for the reader.
         const edited = version > 0 && !recalled && !stream?.text;
         const mentionsMe = from !== this.me && !recalled && isMentioned(payload.mention, this.me);
-        const reactions = recalled ? [] : this.reactions.summary(seq, this.me);
-        lines.set(no, { id, no, from, seq, time, version, text, recalled, edited, mentionsMe, open: stream?.open ?? false, reactions });
+        const reactions = recalled ? [] : this.reactions.summary(seq);
+        lines.set(no, { id, no, from, seq, time, version, text, recalled, edited, mentionsMe, open: stream?.open ?? false, reactions, expire });
       }
     }
     const pending = [...this.#pending.values()].filter(({ payload }) => isLine(payload));
-    return [...lines.values(), ...pending.map(({ no, from, time, payload, refused }) => ({ no, from, seq: 0, time, text: payload.content, reactions: [], refused }))];
+    return [...lines.values(), ...pending.map(({ no, from, time, payload, refused, expire }) => ({ no, from, seq: 0, time, text: payload.content, reactions: [], refused, expire }))];
   }
 
   /** Sequence of the user's newest stored message, unless all have read it. */

@@ -6,7 +6,7 @@
 //   user.js          combines these three, and has the outbox
 //   settings.js      mutes and pins
 //   mentions.js      who is mentioned in a message
-//   reactions.js     reactions, fetched with a cursor
+//   reactions.js     the totals of reactions
 //   search.js        the search field and its results
 //   backend.js       what an application's backend does for its clients
 //   dialogs.js       sample code for your own app, and the QR code for a phone
@@ -76,6 +76,27 @@ function createScenarios(ann, ben, server) {
       ben.show('team');
       // On a phone nobody sees Ben's screen, so he would read nothing.
       ben.read('team');
+    },
+    async expire() {
+      openChat('dm');
+      showAnn();
+      ann.sendMessage('ben', payloads.text(localize('The password is plum-42.', '密码是 plum-42。')), 5);
+    },
+    async react() {
+      openChat('dm');
+      showAnn();
+      const no = ann.sendMessage('ben', payloads.text(localize('All tests pass!', '测试全部通过！')));
+      const line = () => ben.conversations.ann.lines.find((candidate) => candidate.no === no);
+      await until(line);
+      await ben.react('ann', line(), '🎉');
+    },
+    async mention() {
+      ben.show('ann');
+      openChat('team');
+      $('.who [data-view="ben"]').click();
+      if (!ben.settings('team').isMuted) ben.toggleMute('team');
+      if (!ben.settings('team').pinnedAt) ben.togglePin('team');
+      ann.sendMessage('team', ann.textPayload(localize('@Ben can you join us?', '@Ben 你能来吗？')));
     },
     async off() {
       openChat('dm');

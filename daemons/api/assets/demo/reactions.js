@@ -1,32 +1,30 @@
-// The reactions in one chat. The server keeps one for each user and message.
+// The reactions in one chat. Histories have their totals, and the command `syncMessageReaction` has the changes.
 
-/** @typedef {{message_seq: number, uid: string, emoji: string, seq: number, is_deleted: number}} Row */
+/** @typedef {{message_seq: number, reaction_totals?: {emoji: string, count: number}[], own_reaction?: string}} Totals */
+/** @typedef {{message_seq: number, uid: string, emoji: string, is_deleted: number}} Change */
 
 export class Reactions {
-  /** Rows by the sequence of their message, and by uid. @type {Map<number, Map<string, Row>>} */
-  #rows = new Map();
-  #cursor = 0;
+  /** By the sequence of their message. @type {Map<number, Totals>} */
+  #messages = new Map();
 
-  /**
-   * Fetches the changes. Call it after a login, when the chat is opened, and on the command `syncMessageReaction`.
-   * @param {(seq: number) => Promise<Row[]>} fetchPage
-   */
-  async sync(fetchPage) {
-    for (let page; (page = await fetchPage(this.#cursor)).length;) {
-      // Another call may have fetched the same rows, or newer ones.
-      for (const row of page.filter(({ seq }) => seq > this.#cursor)) {
-        this.#rows.set(row.message_seq, (this.#rows.get(row.message_seq) ?? new Map()).set(row.uid, row));
-        this.#cursor = row.seq;
-      }
+  /** @param {Totals} message */
+  set({ message_seq, reaction_totals, own_reaction }) {
+    if (reaction_totals?.length) this.#messages.set(message_seq, { message_seq, reaction_totals, own_reaction });
+    else this.#messages.delete(message_seq);
+  }
+
+  /** @param {{totals: Totals[], reactions: Change[]}} notice @param {string} me */
+  apply({ totals, reactions }, me) {
+    for (const message of totals) {
+      const own = reactions.findLast((row) => row.message_seq === message.message_seq && row.uid === me);
+      const before = this.#messages.get(message.message_seq)?.own_reaction;
+      this.set({ ...message, own_reaction: own?.is_deleted ? undefined : own?.emoji ?? before });
     }
   }
 
-  /** The emojis of a message, with their counts. @param {number} messageSeq @param {string} me */
-  summary(messageSeq, me) {
-    const rows = [...this.#rows.get(messageSeq)?.values() ?? []].filter((row) => !row.is_deleted);
-    return [...new Set(rows.map((row) => row.emoji))].map((emoji) => {
-      const uids = rows.filter((row) => row.emoji === emoji).map((row) => row.uid);
-      return { emoji, count: uids.length, isMine: uids.includes(me) };
-    });
+  /** @param {number} messageSeq */
+  summary(messageSeq) {
+    const { reaction_totals = [], own_reaction } = this.#messages.get(messageSeq) ?? {};
+    return reaction_totals.map(({ emoji, count }) => ({ emoji, count, isMine: emoji === own_reaction }));
   }
 }

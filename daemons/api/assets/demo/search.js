@@ -23,6 +23,10 @@ export class Search {
 
   close() { if (this.#field.value) { this.#field.value = ''; this.#restart(); } }
 
+  removeExpired() {
+    for (const item of this.#list.querySelectorAll('li')) if (this.#user.conversations[item.hit.key].isRemoved(item.hit.seq)) item.remove();
+  }
+
   #restart() {
     const text = this.#field.value.trim();
     clearTimeout(this.#timer);
@@ -58,6 +62,6 @@ export class Search {
     const heading = createElement('small', {}, createElement('b', { textContent: names[key] }), ` · ${searchTexts.from(names[sender] ?? sender)} · ${dateTime.format(time * 1000)}`);
     const toNode = (part) => part.is_match ? createElement('mark', { textContent: part.text }) : part.text;
     const parts = excerpts.flatMap((excerpt) => [' · ', ...excerpt.map(toNode)]).slice(1);
-    return createElement('li', {}, createElement('button', { onclick: () => this.#onOpen(hit) }, heading, createElement('bdi', {}, ...parts)));
+    return createElement('li', { hit }, createElement('button', { onclick: () => this.#onOpen(hit) }, heading, createElement('bdi', {}, ...parts)));
   }
 }

@@ -12,6 +12,11 @@ export const statusTexts = {
   readBy: (count, total) => localize(`read by ${count} of ${total}`, `${count}/${total} 人已读`),
 };
 
+export function lifetimeText(seconds) {
+  const [size, english, chinese] = [[3600, 'h', '小时'], [60, 'min', '分钟'], [1, 's', '秒']].find(([unit]) => seconds % unit === 0);
+  return localize(`disappears after ${seconds / size} ${english}`, `${seconds / size} ${chinese}后消失`);
+}
+
 /** First line of a conversation. */
 export const hints = {
   team: localize('A group of Ann, Ben and the assistant. Try @Ann, @Ben or @all.', 'Ann、Ben 和助手的群聊。试试 @Ann、@Ben 或 @所有人。'),

@@ -18,7 +18,7 @@ export class User {
   #session; #backend; #on; #client; #settings;
   /** Pending messages, oldest first. They survive a reload. */
   #outbox; #sending = false; #filling = new Set(); #timers = new Map(); #typingSentAt = 0; #typingTimer;
-  #syncCount = 0;
+  #syncCount = 0; #reactionNotices = 0;
   typing = null;
   /** Error code of the last edit, reaction, mute or pin, if it was refused. */
   changeError = null;
@@ -73,9 +73,9 @@ export class User {
 
   textPayload(text) { return payloads.text(text, parseMention(text, (who) => this.#idFor(who))); }
 
-  /** Stores a message in a conversation: now, or when there is a connection. Returns its `client_msg_no`. */
-  sendMessage(key, payload) {
-    const message = { no: randomId(), key, from: this.uid, time: Date.now() / 1000, payload };
+  /** Stores a message in a conversation: now, or when there is a connection. `expire`: its lifetime in s. Returns its `client_msg_no`. */
+  sendMessage(key, payload, expire = 0) {
+    const message = { no: randomId(), key, from: this.uid, time: Date.now() / 1000, payload, expire };
     this.#outbox.push(message);
     this.#saveOutbox();
     this.conversations[key].addPending(message);
@@ -95,9 +95,9 @@ export class User {
   recall(key, line) { return this.edit(key, line, payloads.recall(this.uid, names[this.who])); }
 
   /** An empty emoji clears the user's reaction. */
-  async react(key, { id }, emoji) {
+  async react(key, { id, seq }, emoji) {
     this.changeError = await this.#backend.react(this.who, key, { message_id: id, emoji }).then(() => null, ({ code }) => code);
-    await this.#syncReactions(key);
+    await this.#readHistory(key, seq);
   }
 
   /** Sends one at a time to keep the order. A retry has the same number, so it is stored once. */
@@ -105,8 +105,8 @@ export class User {
     if (this.#sending) return;
     this.#sending = true;
     while (this.online && this.#outbox.length) {
-      const message = this.#outbox[0], { no, key, payload } = message;
-      const frame = { ...this.#channel(key), clientMsgNo: no, header: { redDot: true }, payload };
+      const message = this.#outbox[0], { no, key, payload, expire } = message;
+      const frame = { ...this.#channel(key), clientMsgNo: no, header: { redDot: true }, payload, expire };
       const response = await this.#client.request('send', frame).catch(({ code }) => code && { reasonCode: code });
       if (!response) break;
       if (RETRYABLE_REASONS.has(response.reasonCode)) { await sleep(300); continue; }
@@ -134,13 +134,15 @@ export class User {
 
   // Reading.
 
-  #onOnline() {
+  async #onOnline() {
     this.#on.changed();
     this.#client.tell('event', { type: 'message_updates.enable' });
     this.#settings.reload();
     this.#flushOutbox();
-    this.#syncChats();
-    for (const key of Object.keys(this.conversations)) this.#syncReactions(key);
+    // Commands are not repeated, so look for messages that have expired meanwhile.
+    for (const [key, { hasExpiring }] of Object.entries(this.conversations)) if (hasExpiring) await this.#reload(key);
+    await this.#syncChats();
+    this.#reload(this.open);
   }
 
   async #syncChats() {
@@ -159,15 +161,17 @@ export class User {
     this.#on.changed();
   }
 
-  #onRecv({ messageSeq: seq, messageId: id, clientMsgNo: no, fromUid: from, timestamp: time, channelId, payload, setting }) {
+  #onRecv({ messageSeq: seq, messageId: id, clientMsgNo: no, fromUid: from, timestamp: time, channelId, payload, setting, expire }) {
     const key = this.#conversationKey(channelId), conversation = this.conversations[key], content = decode(payload);
     if (content.cmd === 'conversationSettings' && from === this.uid) this.#settings.reload();
     if (content.cmd === 'unreadClear' && from === this.uid) this.#onUnreadClear(content.param);
-    if (content.cmd === 'syncMessageReaction') this.#syncReactions(this.#conversationKey(content.param.channel_id));
+    // Users can send commands too. Those of the server have no sender.
+    if (content.cmd === 'syncMessageReaction' && !from) this.#onReactions(content.param);
+    if (content.cmd === 'messagesExpired' && !from) this.#remove(this.#conversationKey(content.param.channel_id), content.param.message_seqs);
     if (!conversation) return;
     if (seq) {
       this.#on.record('got', no);
-      conversation.add({ seq, id, no, from, time, payload: content, stream: setting?.stream && { text: '', open: true } });
+      conversation.add({ seq, id, no, from, time, expire, payload: content, stream: setting?.stream && { text: '', open: true } });
       this.typing = null;
       this.#scheduleFill(key);
       this.#scheduleRead(key);
@@ -206,9 +210,35 @@ export class User {
     this.#on.changed();
   }
 
-  async #syncReactions(key) {
-    await this.conversations[key]?.reactions.sync((seq) => this.#backend.reactions(this.who, key, { seq }));
+  /** The command has the changes, unless they are many. A closed chat fetches them when it is opened. */
+  #onReactions(notice) {
+    const key = this.#conversationKey(notice.channel_id);
+    this.#reactionNotices++;
+    if (notice.totals) this.conversations[key]?.reactions.apply(notice, this.uid);
+    else if (key === this.open) this.#reload(key);
     this.#on.changed();
+  }
+
+  #remove(key, seqs) {
+    if (seqs.filter((seq) => this.conversations[key]?.remove(seq)).length) this.#syncChats();
+    this.#on.changed();
+  }
+
+  /** Reads one page, with its reactions, and removes the messages that it lacks. Returns its last sequence. */
+  async #readHistory(key, from) {
+    const conversation = this.conversations[key], { seqs } = conversation, notices = this.#reactionNotices;
+    const { messages } = await this.#backend.history(this.who, key, from);
+    // A command may have brought newer totals.
+    if (notices !== this.#reactionNotices) return this.#readHistory(key, from);
+    for (const message of messages) { conversation.add(fromHistory(message)); conversation.reactions.set(message); }
+    const last = messages.at(-1)?.message_seq ?? Math.max(from, ...seqs);
+    this.#remove(key, seqs.filter((seq) => seq >= from && seq <= last && !messages.some((message) => message.message_seq === seq)));
+    return last;
+  }
+
+  /** Reads the loaded messages again, or those from `from` to `to`. */
+  async #reload(key, from = this.conversations[key].firstSeq, to = this.conversations[key].lastSeq) {
+    while (from <= to) from = await this.#readHistory(key, from) + 1;
   }
 
   async #pollReaders() {
@@ -227,11 +257,7 @@ export class User {
     const conversation = this.conversations[key];
     if (this.#filling.has(key)) return;
     this.#filling.add(key);
-    while (conversation.hasGap) {
-      const { messages } = await this.#backend.history(this.who, key, conversation.completeSeq + 1);
-      for (const message of messages) conversation.add(fromHistory(message));
-      conversation.markComplete(messages.at(-1)?.message_seq ?? conversation.lastSeq);
-    }
+    while (conversation.hasGap) conversation.markComplete(await this.#readHistory(key, conversation.completeSeq + 1));
     this.#filling.delete(key);
     this.#on.changed();
   }
@@ -248,19 +274,16 @@ export class User {
 
   /** Loads older messages, back to one that a search has found. */
   async loadBackTo(key, seq) {
-    const conversation = this.conversations[key], { firstSeq } = conversation;
-    for (let from = seq; from < firstSeq && !conversation.isTooOld(seq);) {
-      const { messages } = await this.#backend.history(this.who, key, from);
-      for (const message of messages) conversation.add(fromHistory(message));
-      from = (messages.at(-1)?.message_seq ?? firstSeq) + 1;
-    }
+    const conversation = this.conversations[key];
+    if (!conversation.isTooOld(seq)) await this.#reload(key, seq, conversation.firstSeq - 1);
   }
 
   show(key) {
     this.open = key;
     this.typing = this.changeError = null;
     // Events are not repeated, so one may have been lost.
-    if (this.online) { this.#syncEdits(key); this.#syncReactions(key); }
+    if (this.online) this.#syncEdits(key);
+    if (this.online && key !== 'assistant') this.#reload(key);
     this.#scheduleRead(key);
     this.#on.changed();
   }
@@ -282,7 +305,7 @@ export class User {
 }
 
 /** Converts a message of the history for `Conversation`. */
-function fromHistory({ message_seq: seq, message_idstr: id, client_msg_no: no, from_uid: from, timestamp: time, version, payload, setting, stream_data, end }) {
+function fromHistory({ message_seq: seq, message_idstr: id, client_msg_no: no, from_uid: from, timestamp: time, version, payload, setting, stream_data, end, expire }) {
   const stream = { text: decodeText(stream_data ?? ''), open: !end && !version && Date.now() / 1000 - time < 60 };
-  return { seq, id, no, from, time, version: Number(version ?? 0), payload: decode(payload), stream: setting & 2 ? stream : undefined };
+  return { seq, id, no, from, time, expire, version: Number(version ?? 0), payload: decode(payload), stream: setting & 2 ? stream : undefined };
 }

@@ -2,7 +2,7 @@
 
 import { createElement } from './dom.js';
 import { Search } from './search.js';
-import { hints, names, localize, statusTexts } from './texts.js';
+import { hints, lifetimeText, names, localize, statusTexts } from './texts.js';
 
 /** Messages on the screen; older ones are in the history. */
 const LINES_MAX = 200;
@@ -66,7 +66,7 @@ export class View {
   #submit() {
     const text = this.#input.value.trim(), { open } = this.#user;
     if (text && this.#editing) this.#user.edit(this.#editing.key, this.#editing, this.#user.textPayload(text));
-    else if (text) this.#user.sendMessage(open, this.#user.textPayload(text));
+    else if (text) this.#user.sendMessage(open, this.#user.textPayload(text), Number(this.#query('select').value));
     this.#setEditing(null);
   }
 
@@ -85,6 +85,8 @@ export class View {
     this.#query('.state').textContent = user.online ? localize('connected', '已连接') : localize('offline', '离线');
     this.#query('.line').textContent = user.online ? localize('Go offline', '断开') : localize('Come back', '恢复连接');
     this.#drawTabs();
+    this.#search.removeExpired();
+    if (this.#editing && conversation.isRemoved(this.#editing.seq)) this.#setEditing(null);
     setBadge(document.querySelector(`.who [data-view="${user.who}"] .count`), user.isVisible() ? 0 : user.unread);
     const { typing, changeError } = user;
     const isTyping = typing?.key === user.open && user.online;
@@ -159,13 +161,15 @@ export class View {
     }
     if (line.time) footer.append(createElement('time', { textContent: clock.format(line.time * 1000) }));
     if (line.edited) footer.append(createElement('span', { textContent: localize('edited', '已编辑') }));
+    if (line.expire) footer.append(createElement('span', { textContent: lifetimeText(line.expire) }));
     if (state) footer.append(createElement('span', { className: 'told', textContent: state }));
     footer.append(actions);
     const reactions = createElement('div', { className: 'reactions' }, ...line.reactions.map(({ emoji, count, isMine }) => {
       const onclick = () => user.react(user.open, line, isMine ? '' : emoji);
       return createElement('button', { type: 'button', textContent: `${emoji} ${count}`, ariaPressed: isMine, onclick });
     }));
-    const element = createElement('div', { className: isOwn ? 'say own' : 'say' }, text, reactions, footer);
+    // A tap gives it the focus, which shows the emoji.
+    const element = createElement('div', { className: isOwn ? 'say own' : 'say', tabIndex: -1 }, text, reactions, footer);
     element.classList.toggle('mentions-me', Boolean(line.mentionsMe));
     Object.assign(element.dataset, { no: line.no, seq: line.seq });
     return element;

@@ -49,10 +49,22 @@ texts! {
     try_kill = "Kill a worker, then write", "终止一个工作进程，然后发消息";
     try_edit = "Edit a message, then recall it", "编辑一条消息，然后撤回";
     try_readers = "See who has read a message", "查看消息的已读人数";
+    try_expire = "Send a message that disappears", "发送一条限时消息";
+    try_react = "React to a message", "用表情回应一条消息";
+    try_mention = "Mention Ben in a muted, pinned group", "在免打扰的置顶群里 @Ben";
     try_offline = "Write while Ben is offline", "在 Ben 离线时发消息";
     try_ask = "Ask the assistant, watch it stream", "向助手提问，观看流式回答";
     try_phone = "Be Ben on your phone", "在手机上扮演 Ben";
     try_app = "Use it in your app", "用到你的应用里";
+    lifetime = "Lifetime of new messages", "新消息的有效期";
+    forever = "Keep", "永久";
+    seconds = "s", "秒";
+    minutes = "min", "分钟";
+    hours = "h", "小时";
+    expiry_off = "This node keeps all messages. Start it with this variable, or set retention.enforceExpire. It then \
+        also deletes the expired messages that are already stored.",
+        "此节点会保留所有消息。请用下面的变量启动，或设置 retention.enforceExpire。\
+         届时已存储的过期消息也会被删除。";
     keep_down = "Leave it dead for 5 s", "保持终止 5 秒";
     outage_timeline = "The last message while a part was dead", "部分进程终止期间的最后一条消息";
     phone_hint = "Point its camera here. Whoever has this picture is Ben until tomorrow.",
@@ -65,8 +77,8 @@ texts! {
     app_hint = "This is Ann, with her address and token: run it with Node.js 22 or in the console of a browser, and \
         Ben hears from her.",
         "这就是 Ann，地址和令牌已填好：在 Node.js 22 或浏览器控制台中运行，Ben 就会收到消息。";
-    app_guide = "The guide docs/start/app.md builds a chat app in twelve steps, with an SDK:",
-        "指南 docs/start/app.md 用十二步和一个 SDK 搭建聊天应用：";
+    app_guide = "The guide docs/start/app.md builds a chat app in 13 steps, with an SDK:",
+        "指南 docs/start/app.md 用十三步和一个 SDK 搭建聊天应用：";
     app_docs = "HTTP API", "HTTP API 文档";
     close = "Close", "关闭";
     copy = "Copy", "复制";
@@ -106,6 +118,7 @@ struct DemoPage<'a> {
     /// Address of the HTTP API's documentation. Empty: the visitor cannot open it.
     docs_url: &'a str,
     can_kill: bool,
+    can_expire: bool,
 }
 
 impl DemoPage<'_> {
@@ -165,6 +178,7 @@ pub(super) async fn index(State(demo): State<Demo>, request: Request<axum::body:
         manager_url: &manager_url,
         docs_url: &docs_url,
         can_kill: demo.config.allow_kill,
+        can_expire: demo.api.node.status().enforce_expire,
     };
     let mut response = html_response(page.render());
     if let Ok(csp) = HeaderValue::try_from(csp) {

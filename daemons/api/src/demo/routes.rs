@@ -15,14 +15,14 @@ use tokio::time::timeout;
 use wk_business::channel_log::resolve_channel_strict;
 use wk_business::conversations::settings::{self, SettingsChange};
 use wk_business::dto::{
-    ChangeConversationSettings, CountReaders, Decode, ListReactions, ListUpdatesRequest, MessageSearch, MessageSync,
-    MessageUpdate, ReactRequest, RequestedChannel, SetUnread, Status, SyncByChannelsRequest, decode,
+    ChangeConversationSettings, CountReaders, Decode, ListUpdatesRequest, MessageSearch, MessageSync, MessageUpdate,
+    ReactRequest, RequestedChannel, SetUnread, Status, SyncByChannelsRequest, decode,
 };
 use wk_business::edits::{self, Author};
 use wk_business::error::{ApiError, DISK_FULL, json_response};
 use wk_business::infra::text::hex;
 use wk_business::limits::REQUEST_DEADLINE;
-use wk_business::reactions::{self, ReactionChange};
+use wk_business::reactions::ReactionChange;
 use wk_business::{access, conversations, history};
 use wk_manager::lang::Lang;
 use wk_manager::pages::context::RequestInfo;
@@ -221,14 +221,6 @@ pub(super) async fn react(State(demo): State<Demo>, user: DemoUser, body: Body) 
         change.apply(&*demo.api.node, &demo.api.reaction_notifier, &view).await
     };
     Ok(json_response(StatusCode::OK, &reaction.await.map_err(ApiError::with_code)?))
-}
-
-/// `POST /channel/reactions`.
-pub(super) async fn list_reactions(State(demo): State<Demo>, user: DemoUser, body: Body) -> HandlerResult {
-    let RequestedChannel { channel_id, channel_type } = requested_channel(&user)?;
-    let request = ListReactions { login_uid: user.uid(), channel_id, channel_type, ..decode_body(body).await? };
-    let view = reactions::check_list_request(&request)?;
-    Ok(json_response(StatusCode::OK, &reactions::list(&*demo.api.node, &request, &view).await?))
 }
 
 /// `POST /message/readers`: counts the readers of messages.

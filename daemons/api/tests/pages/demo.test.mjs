@@ -10,7 +10,7 @@ import { Node, closeBrowser, waitForCount, openPage, checkKeyboardAccess, checkA
 
 /** @type {Node} */
 let node;
-before(async () => { node = await Node.start('\ndemo:\n  kill: true\n'); });
+before(async () => { node = await Node.start('\ndemo:\n  kill: true\nretention:\n  enforceExpire: true\n'); });
 after(async () => { await closeBrowser(); await node?.stop(); });
 
 const panel = (page, who) => page.locator(`.client[data-user="${who}"]`);
@@ -93,6 +93,10 @@ test('a conversation orders early, duplicate and late messages', async () => {
   conversation.edit({ ...text(2, 'ben'), version: 1, payload: { type: 1999 } });
   conversation.add(text(6, 'ben', 'f'));
   assert.deepEqual(conversation.lines.map((line) => line.recalled || line.text), ['A2', true, 'd', 'e', 'F']);
+  // A late response does not bring back an expired message.
+  conversation.remove(6);
+  conversation.add(text(6, 'ben', 'f'));
+  assert.deepEqual([conversation.unread, conversation.lines.length], [0, 4]);
 });
 
 test('the timeline describes the last message that an outage affected', async () => {
@@ -151,6 +155,7 @@ test('edits, likes and recalls reach both sides and survive a reload', async (t)
   await own.getByRole('button', { name: 'Edit' }).click();
   await write(page, 'ann', 'Hello');
   await theirs.getByText('Hello').waitFor();
+  await theirs.hover();
   await theirs.getByRole('button', { name: '👍' }).click();
   await own.getByRole('button', { name: '👍 1' }).waitFor();
   await page.reload();
@@ -483,6 +488,14 @@ test('reactions follow on the second device of a user', async (t) => {
   await write(page, 'ann', 'We won');
   const [ann, ben, benPhone] = [[page, 'ann'], [page, 'ben'], [phone, 'ben']].map(([device, who]) => panel(device, who).locator('.say', { hasText: 'We won' }));
   const chip = (line, name, pressed) => line.getByRole('button', { name, pressed, exact: true });
+  const emojiOpacity = () => benPhone.locator('.acts').evaluate((actions) => getComputedStyle(actions).opacity);
+  assert.equal(await emojiOpacity(), '0');
+  // A tap leaves the focus on the message, and nothing hovers.
+  await benPhone.locator('p').click();
+  await phone.mouse.move(0, 0);
+  assert.equal(await emojiOpacity(), '1');
+  const { width, height } = await chip(benPhone, '👍').boundingBox();
+  assert.ok(Math.min(width, height) >= 44, `${width} × ${height}`);
   await chip(benPhone, '👍').click();
   await chip(ben, '👍 1', true).waitFor();
   await chip(ann, '👍 1', false).click();
@@ -490,6 +503,7 @@ test('reactions follow on the second device of a user', async (t) => {
   await checkAccessibility(phone);
 
   // A user has one reaction to a message.
+  await ben.hover();
   await chip(ben, '❤️').click();
   await chip(benPhone, '❤️ 1', true).waitFor();
   await chip(benPhone, '👍 1', false).waitFor();
@@ -497,6 +511,45 @@ test('reactions follow on the second device of a user', async (t) => {
   await chip(benPhone, '❤️ 1', true).click();
   for (const line of [ann, ben]) await chip(line, '❤️ 1').waitFor({ state: 'hidden' });
   assert.match((await history(page)).at(-1).payload, /We won/, 'a reaction is not a message');
+});
+
+test('a message disappears for both users, with its count, also on a device that was offline', async (t) => {
+  const page = await openDemo(t);
+  const { key } = await session(page);
+  const phone = await openPage(t, { width: 390, zh: true, allowedHosts: [node.ws] });
+  await phone.goto(`http://${node.demo}/chatdemo/#ann.${key}`);
+  await phone.getByText('That is the best kind of release').waitFor();
+  await panel(page, 'ben').getByRole('button', { name: 'Team' }).click();
+  await panel(page, 'ann').getByLabel('Lifetime').selectOption('5 s');
+  // The phone leaves as soon as it shows the text, so it misses the command.
+  const hasLeft = phone.waitForFunction(() => {
+    const hasText = document.querySelector('.talk').textContent.includes('5 秒后消失');
+    if (hasText) /** @type {HTMLElement} */ (document.querySelector('.line')).click();
+    return hasText;
+  });
+  const count = panel(page, 'ben').locator('.convs button', { hasText: 'Ann' }).getByTitle('1 unread');
+  await Promise.all([hasLeft, count.waitFor(), page.getByText('disappears after 5 s').waitFor(), write(page, 'ann', 'a secret')]);
+  await count.waitFor({ state: 'hidden' });
+  await panel(page, 'ben').getByRole('button', { name: 'Ann' }).click();
+  await panel(page, 'ben').getByText('That is the best kind of release').waitFor();
+  await waitForCount(page.locator('.say', { hasText: 'a secret' }), 0);
+  assert.ok(await phone.getByText('a secret').isVisible());
+  await phone.getByRole('button', { name: '恢复连接' }).click();
+  await phone.getByText('a secret').waitFor({ state: 'detached' });
+});
+
+test('the scenarios show a reaction, an expiry and a mention, and the headers stay small', async (t) => {
+  const page = await openDemo(t, { width: 1280 }), ben = panel(page, 'ben');
+  const chatTop = async () => (await ben.locator('.talk').boundingBox()).y;
+  const before = await chatTop();
+  await page.getByRole('button', { name: 'React to a message' }).click();
+  await panel(page, 'ann').getByRole('button', { name: '🎉 1' }).waitFor();
+  await Promise.all([ben.getByText('disappears after 5 s').waitFor(), page.getByRole('button', { name: 'Send a message that disappears' }).click()]);
+  await page.getByRole('button', { name: 'Mention Ben' }).click();
+  await ben.locator('.convs > .is-muted:first-child').getByTitle('Somebody mentioned you').waitFor();
+  assert.equal(await chatTop(), before);
+  await page.setViewportSize({ width: 390, height: 667 });
+  assert.ok(await chatTop() < 667 * 0.3, `the headers are ${await chatTop()} pixels high`);
 });
 
 test('a mention is shown on both devices until it is read or recalled', async (t) => {

@@ -14,6 +14,8 @@ const guide = readFileSync(new URL('../../../../docs/start/app.md', import.meta.
 /** All samples of the guide in this language. */
 const samples = (language) => [...guide.matchAll(new RegExp(`^\`\`\`${language}\n(.*?)^\`\`\`$`, 'gms'))].map(([, text]) => text);
 
+const reactionsRecipe = /^```js\n(.*?)^```$/ms.exec(readFileSync(new URL('../../../../docs/build/messages.md', import.meta.url), 'utf8'))[1];
+
 const [startBackend, createGroup, addMembers, streamReply] = samples('sh');
 
 /** @type {Node} */
@@ -53,7 +55,8 @@ const shell = (script) => execFileSync('sh', ['-ec', script], { cwd: folder, enc
 before(async () => {
   [webhookPort] = await freePorts(1);
   folder = mkdtempSync(join(tmpdir(), 'wka'));
-  const config = initConfig();
+  // A new device with more chats than this gets a cut response.
+  const config = initConfig().replace('\nconversation:\n', '\nconversation:\n  userMaxCount: 102\n');
   // The test chooses the addresses on which the node listens.
   node = await Node.start(config.replace(/^( *addr|wsAddr|httpAddr):.*\n/gm, ''));
   node.token = /^managerToken: (.*)/m.exec(config)[1];
@@ -72,7 +75,7 @@ async function serve(sdk, app, hookPort) {
   symlinkSync(join(process.env.WK_SDK_DIR, 'node_modules', sdk), join(cwd, 'node_modules/wukongimjssdk'));
   writeFileSync(join(cwd, 'backend.mjs'), server.replace('8080', String(port)).replace('8081', String(hookPort)));
   writeFileSync(join(cwd, 'index.html'), samples('html')[0]);
-  writeFileSync(join(cwd, 'app.js'), `${withTestAddresses(app)}\nglobalThis.app = { sdk, expire: (token) => { me.token = token } };\n`);
+  writeFileSync(join(cwd, 'app.js'), `${withTestAddresses(app)}\n${reactionsRecipe}\nglobalThis.app = { sdk, reactions, expire: (token) => { me.token = token }, setVersion: (time) => { version = time } };\n`);
   const backend = spawn(process.execPath, ['backend.mjs'], { cwd, env: { SECRET: secret }, stdio: ['ignore', 'pipe', 'inherit'] });
   backend.stdout.setEncoding('utf8').on('data', (text) => { backendOutput += text; });
   backends.push(backend);
@@ -202,7 +205,7 @@ test('a slow list of chats does not undo what another device has read', async (t
   });
   const unread = await laptop.evaluate(async () => {
     const chats = globalThis.app.sdk.conversationManager;
-    await chats.sync({ page: 1 });
+    await chats.sync();
     return chats.conversations[0].unread;
   });
   await laptop.unrouteAll({ behavior: 'wait' });
@@ -257,6 +260,8 @@ test('non-ASCII names work, HTML is escaped, and malformed payloads are tolerate
   await send('josé', { type: 99, cmd: 'react' });
   await send('odd', { type: 1000, extra: [{}] });
   await send('odder', { type: 1, content: { toString: 1 } });
+  await node.call('/message/send', { from_uid: 'raw', channel_id: '王芳', channel_type: 1, payload: btoa('not JSON') });
+  await listItem(await openApp(t, '王芳', olderSite), 'chats', 'raw: ').waitFor();
   const [fang, jose] = [await openApp(t, '王芳'), await openApp(t, 'josé')];
   for (const name of ['odd', 'odder']) await listItem(fang, 'chats', `${name}: (unreadable message)`).waitFor();
   await openChat(fang, 'josé');
@@ -331,15 +336,102 @@ test('a search finds parts of texts in own chats, page by page', async (t) => {
   await vic.locator('#searched', { hasText: '1024 bytes' }).waitFor();
 });
 
-test('the conversation list loads further pages', async (t) => {
-  await Promise.all(Array.from({ length: 105 }, (_, n) => node.sendText(`fan${n}`, 'star', 1, 'hello')));
-  await until(async () => (await node.call('/conversation/sync', { uid: 'star', msg_count: 1 })).length === 105, 'all conversations');
-  for (const host of [site, olderSite]) {
-    const star = await openApp(t, 'star', host);
-    await waitForCount(star.locator('#chats li'), 100);
-    await star.click('#more');
-    await waitForCount(star.locator('#chats li'), 105);
+/** The app of this user with both versions of the SDK. */
+const openBoth = (t, name) => Promise.all([site, olderSite].map((host) => openApp(t, name, host)));
+const goOffline = (pages) => Promise.all(pages.map((page) => page.evaluate(() => globalThis.app.sdk.disconnect())));
+const goOnline = (pages) => Promise.all(pages.map((page) => page.evaluate(() => globalThis.app.sdk.connect())));
+const waitForTexts = (page, selector, texts) => until(async () => {
+  assert.deepEqual(await page.locator(selector).allTextContents(), texts);
+  return true;
+}, selector);
+
+test('the provider gets all chats, and every change that a device has missed', async (t) => {
+  const fans = Array.from({ length: 105 }, (_, n) => `fan${n}`);
+  const change = (path, channel_id) => node.call(`/conversations/${path}`, { uid: 'star', channel_id, channel_type: 1 });
+  await Promise.all(fans.map((fan) => node.sendText(fan, 'star', 1, 'hello')));
+  await until(async () => (await node.call('/conversations/unread', { uids: ['star'] }))[0].unread === 105, 'all conversations');
+  const pages = await openBoth(t, 'star');
+  const waitForChats = (hasText, count) => Promise.all(pages.map((page) => waitForCount(page.locator('#chats li', { hasText }), count)));
+  await waitForChats('hello (1)', 105);
+
+  await openChat(pages[0], 'fan0');
+  await listItem(pages[0], 'messages', 'hello').waitFor();
+  await change('delete', 'fan0');
+  await waitForChats('hello', 104);
+  await waitForCount(pages[0].locator('#messages li'), 0);
+
+  await goOffline(pages);
+  await Promise.all(fans.slice(2).map((fan) => change('clearUnread', fan)));
+  await change('delete', 'fan1');
+  await goOnline(pages);
+  await waitForChats(/hello$/, 103);
+  await waitForChats('hello', 103);
+
+  // The version is older than the node's memory of removals.
+  await goOffline(pages);
+  await change('delete', 'fan2');
+  for (const page of pages) await page.evaluate(() => globalThis.app.setVersion((Date.now() - 40 * 86_400_000) * 1e6));
+  await goOnline(pages);
+  await waitForChats('hello', 102);
+});
+
+test('messages disappear with their preview and count, online and offline', (t) => Promise.all([site, olderSite].map(async (host, n) => {
+  const [from, to] = [`spy${n}`, `chief${n}`];
+  await node.sendText(from, to, 1, 'kept');
+  const [sender, list, offlineList, offlineChat] = await Promise.all([from, to, to, from].map((name) => openApp(t, name, host)));
+  for (const page of [sender, offlineChat]) {
+    await openChat(page, to);
+    await listItem(page, 'messages', 'kept').waitFor();
   }
+  // The SDK writes the packet into the closed socket, and sends it again after the login.
+  await goOffline([sender]);
+  await sender.selectOption('#lifetime', '5');
+  await write(sender, 'secret');
+  await sender.waitForFunction(() => globalThis.app.sdk.chatManager.sendPacketQueue.length === 0);
+  // These two leave as soon as they have the text, so they miss the command.
+  for (const page of [offlineList, offlineChat]) {
+    await page.evaluate(() => globalThis.app.sdk.chatManager.addMessageListener(() => globalThis.app.sdk.disconnect()));
+  }
+  const wasCounted = listItem(list, 'chats', 'secret (2)').waitFor();
+  await goOnline([sender]);
+  await wasCounted;
+  await waitForTexts(sender, '#messages li div', [`${from}: kept`]);
+  await waitForTexts(sender, '#chats li', [`${to}: kept`]);
+  await waitForTexts(list, '#chats li', [`${from}: kept (1)`]);
+
+  await waitForTexts(offlineList, '#chats li', [`${from}: secret (2)`]);
+  await listItem(offlineChat, 'messages', 'secret').waitFor();
+  await goOnline([offlineList, offlineChat]);
+  await waitForTexts(offlineList, '#chats li', [`${from}: kept (1)`]);
+  await waitForTexts(offlineChat, '#messages li div', [`${from}: kept`]);
+})));
+
+test('the recipe for reactions fetches only for the open chat, and only after many changes', async (t) => {
+  const crowd = Array.from({ length: 30 }, (_, n) => `guest${n}`);
+  const channel = { channel_id: 'party', channel_type: 2 };
+  await node.call('/channel', { ...channel, subscribers: ['host', ...crowd] });
+  await node.sendText('host', 'party', 2, 'welcome');
+  const { messages: [{ message_idstr: message_id }] } = await node.call('/messages', { ...channel, login_uid: 'host', message_seqs: [1] });
+  const react = (login_uid, emoji) => node.call('/message/react', { ...channel, login_uid, message_id, emoji });
+  const pages = await openBoth(t, 'host');
+  const closed = await openApp(t, 'host');
+  const waitForReactions = (expected) => Promise.all(pages.map((page) => until(async () => {
+    assert.equal(await page.evaluate(() => JSON.stringify(globalThis.app.reactions.get('party:2:1'))), JSON.stringify(expected));
+    return true;
+  }, 'the reactions')));
+  const fetchers = new Set();
+  for (const page of pages) {
+    await openChat(page, 'party');
+    await listItem(page, 'messages', 'welcome').waitFor();
+  }
+  for (const page of [...pages, closed]) page.on('request', (request) => { if (/messagesync|reactions/.test(request.url())) fetchers.add(page); });
+  await react('host', '👍');
+  await waitForReactions({ totals: [{ emoji: '👍', count: 1 }], own: '👍' });
+  assert.equal(fetchers.size, 0);
+  await Promise.all(crowd.map((guest) => react(guest, '👍')));
+  await react('host', '');
+  await waitForReactions({ totals: [{ emoji: '👍', count: 30 }] });
+  assert.equal(fetchers.has(closed), false);
 });
 
 test('the backend signs tokens for phones and is notified of offline users', async () => {

@@ -22,7 +22,7 @@ const OPENAPI_PATH: &str = "/docs/openapi.json";
     title = "WuKongIM",
     description = "HTTP API of the WuKongIM server. Flags are the integers 0 and 1; payloads are standard base64. If a \
                    managerToken is set, every request needs it in the header `token`: use *Authorize*. The guide \
-                   `docs/start/app.md` builds a chat app in twelve steps."
+                   `docs/start/app.md` builds a chat app in 13 steps."
 ))]
 struct Document;
 

@@ -6,6 +6,7 @@ mod gather;
 mod import;
 mod mark_queue;
 mod outdated;
+mod overdue;
 mod propose;
 mod reactions;
 mod reads;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use wk_cluster_peer::limits::PEER_FRAME_BYTES_MAX;
 use wk_cluster_state::limits::{CHANNEL_ID_BYTES_MAX, MESSAGE_BYTES_MAX, RESPONSE_BYTES_MAX, SEARCH_TIMEOUT};
+use wk_os::backoff::Backoff;
 use wk_types::BUCKETS;
 
 /// Maximum number of shards in a cluster. Each shard serves at least one bucket.
@@ -155,8 +156,16 @@ pub const EXPIRY_RETRY_DELAY: Duration = Duration::from_secs(1);
 pub const EXPIRY_RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Number of rows of the expiry index in one read and in one log entry.
 pub const EXPIRY_BATCH_ROWS: usize = 1_000;
-/// Number of buckets of a group, and of channels of each bucket, whose expired messages are deleted in parallel.
-pub const EXPIRY_CONCURRENCY: usize = 4;
+/// Number of buckets of a group whose expired messages are deleted in parallel. Their log entries share syncs.
+pub const EXPIRY_BUCKET_CONCURRENCY: usize = 16;
+/// Like [`EXPIRY_BUCKET_CONCURRENCY`], for the channels of each bucket.
+pub const EXPIRY_CHANNEL_CONCURRENCY: usize = 4;
+/// Number of buckets of all groups that are handled in parallel.
+pub const EXPIRY_BUCKETS_IN_FLIGHT_MAX: usize = 256;
+/// Pauses of a read that waits for the deletion of overdue messages.
+pub const OVERDUE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
+/// Time for which the check of an event waits for that deletion. It is then refused, and its caller retries.
+pub const OVERDUE_EVENT_HOLD: Duration = Duration::from_secs(1);
 /// Size of the old messages that one read for the backfill of that index covers. Unit: bytes.
 pub const EXPIRY_BACKFILL_READ_BYTES: usize = 1 << 20;
 /// The time of expiry follows smaller jumps of the system clock. Unit: ms.
@@ -172,6 +181,10 @@ const _: () =
 const _: () = assert!(
     SEARCH_QUEUE_TIMEOUT.as_millis() + SEARCH_TIMEOUT.as_millis() < wk_rpc::limits::SEARCH_DEADLINE.as_millis(),
     "a search must end before its caller's deadline"
+);
+const _: () = assert!(
+    EXPIRY_BUCKETS_IN_FLIGHT_MAX * EXPIRY_CHANNEL_CONCURRENCY < READER_QUEUE_MAX / 2,
+    "expiry leaves room for other reads"
 );
 const _: () = assert!(ENTRY_BYTES_TARGET <= ENTRY_BYTES_MAX, "an entry is closed before it is full");
 const _: () = assert!(ENTRY_BYTES_MAX <= QUEUE_BYTES_MAX, "a full entry must fit the queue");

@@ -153,6 +153,8 @@ pub struct RetentionMetrics {
     pub rewritten_bytes: IntCounter,
     /// 1 while limits remove nothing because the clock may be wrong.
     pub clock_suspect: IntGauge,
+    /// Requests that were served while overdue messages may have remained, by [`wk_rpc::requests::ExpiryWait`].
+    pub late_reads: CounterVec,
 }
 
 /// Metrics of the cluster as a whole, as this node sees it.
@@ -376,6 +378,12 @@ impl Metrics {
                 clock_suspect: registry.gauge(
                     "wk_cluster_retention_clock_doubtful",
                     "1 while retention is paused, because the clock may be wrong.",
+                ),
+                late_reads: registry.counter_vec(
+                    "wk_cluster_expiry_late_reads_total",
+                    "Reads and checks of events that were served before a new leader had deleted overdue messages.",
+                    "kind",
+                    &["read", "event"],
                 ),
             },
             locks: LockMetrics::register(registry),

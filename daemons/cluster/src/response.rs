@@ -78,6 +78,7 @@ impl PendingResponse {
             changed_ms: last_change.get(),
             clock_correction_ms: clock.correction_ms,
             clocks_valid_since_ms: clock.valid_since_ms,
+            enforces_expiry: false,
         }
     }
 

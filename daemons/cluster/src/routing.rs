@@ -1,9 +1,11 @@
 //! Lets any node of a cluster answer any request (`replication.md` §14): reads wait for a [`Barrier`], and
 //! the [`Forwarder`] takes writes to the leaders of their groups. [`Route`] says what a request needs, and
-//! [`split`] divides a read among several nodes.
+//! [`split`] divides a read among several nodes. [`OverdueShards`] knows where a new leader still deletes expired
+//! messages.
 
 mod barrier;
 mod forwarder;
+mod overdue;
 mod read_set;
 pub mod split;
 mod waiters;
@@ -14,6 +16,7 @@ use wk_types::NodeId;
 
 pub use barrier::Barrier;
 pub use forwarder::Forwarder;
+pub use overdue::{Leadership, OverdueShards};
 pub use read_set::{groups_of, reads_global_settings};
 pub use wk_rpc::requests::{ReadSet, Route, Sharding};
 

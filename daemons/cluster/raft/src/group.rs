@@ -195,6 +195,13 @@ impl Group {
         self.inner.raft.is_leader()
     }
 
+    /// Term in which this node leads the group, as far as it knows. `None`: it does not lead.
+    pub fn leader_term(&self) -> Option<u64> {
+        let metrics_rx = self.inner.raft.metrics();
+        let metrics = metrics_rx.borrow_watched();
+        if metrics.state.is_leader() { Some(metrics.current_term) } else { None }
+    }
+
     /// The leader, if known.
     pub fn leader(&self) -> Option<NodeId> {
         self.inner.raft.metrics().borrow_watched().current_leader.and_then(from_raw_node_id)

@@ -23,6 +23,7 @@ use wk_cluster_state::query::{self, SearchMode};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
+use wk_rpc::requests::ExpiryWait;
 use wk_types::NodeId;
 
 use super::Dispatcher;
@@ -41,6 +42,9 @@ impl Dispatcher {
         let time_limit = match &op {
             Op::Lookup(request) if request.partial => barrier.with_round_trips(PARTIAL_READ_TIMEOUT),
             Op::Journal(request) => BARRIER_TIMEOUT + Duration::from_millis(request.wait_ms.min(JOURNAL_WAIT_MS_MAX)),
+            op if self.overdue.is_enabled() && ExpiryWait::of(op) == Some(ExpiryWait::Read) => {
+                BARRIER_TIMEOUT + ExpiryWait::Read.limit()
+            }
             _ => BARRIER_TIMEOUT,
         };
         let deadline = Instant::now() + time_limit;

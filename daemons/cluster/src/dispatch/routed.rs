@@ -2,38 +2,29 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, FutureExt, join_all};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use wk_cluster_peer::ForwardHandler;
 use wk_cluster_state::error::RequestRefusal;
-use wk_cluster_state::group::{channel_group_id, slot_group_id};
+use wk_cluster_state::group::{channel_group_id, shard_of_group, slot_group_id};
 use wk_cluster_state::metadata::conversation_sync::is_reused_uid;
 use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
-use wk_store::{DataDb, GroupId};
+use wk_store::GroupId;
 
 use super::data::PendingWork;
+use super::overdue::LocalRead;
 use super::{Dispatcher, reads};
 use crate::limits::{
     BARRIER_TIMEOUT, CLAIM_LEADERSHIP_TIMEOUT, CURSORS_PER_SAVE_MAX, LEADER_POLL_INTERVAL, PARTIAL_BARRIER_TIMEOUT,
 };
 use crate::response::{PendingResponse, into_outcome};
 use crate::routing::{Barrier, ReadSet, Route, Sharding, groups_of, reads_global_settings};
-
-/// Read for which this node has all replicas.
-struct LocalRead {
-    op: Op,
-    /// Groups that need a barrier.
-    groups: Vec<GroupId>,
-    /// For a part of a list or search: the database, limited to its shards.
-    scope: Option<DataDb>,
-    is_backlogged: bool,
-}
 
 impl Dispatcher {
     /// Starts a request of a local daemon. Returns the future that finishes it, if there is one.
@@ -64,16 +55,16 @@ impl Dispatcher {
                 }
                 let groups = barrier.unleased_groups(&read_set);
                 let responder = responder.with_pin(pin);
+                let read = LocalRead { op, shards: read_set.messages, scope: None, is_backlogged };
                 if groups.is_empty() {
-                    return self.execute(op, responder, is_backlogged);
+                    return self.start_read(read, responder);
                 }
                 async move {
-                    let Op::ConversationSync(request) = &op else {
-                        let read = LocalRead { op, groups, scope: None, is_backlogged };
-                        return this.read_after_barrier(&barrier, read, responder).await;
+                    let Op::ConversationSync(request) = &read.op else {
+                        return this.read_after_barrier(&barrier, groups, read, responder).await;
                     };
-                    match this.pass_sync_barrier(&barrier, request, read_set.messages).await {
-                        Ok(()) => this.execute_to_end(op, responder, is_backlogged).await,
+                    match this.pass_sync_barrier(&barrier, request, read.shards.clone()).await {
+                        Ok(()) => this.read_to_end(read, responder).await,
                         Err(refusal) => responder.refuse(&refusal),
                     }
                 }
@@ -141,10 +132,10 @@ impl Dispatcher {
                     } else {
                         None
                     };
-                    let read =
-                        LocalRead { op, groups: barrier.unleased_groups(&read_set), scope, is_backlogged: false };
-                    match self.can_read(&read_set.messages) {
-                        true => self.read_after_barrier(barrier, read, responder).await,
+                    let groups = barrier.unleased_groups(&read_set);
+                    let read = LocalRead { op, shards: read_set.messages, scope, is_backlogged: false };
+                    match self.can_read(&read.shards) {
+                        true => self.read_after_barrier(barrier, groups, read, responder).await,
                         false => responder.refuse(&RequestRefusal::no_leader()),
                     }
                 }
@@ -154,18 +145,27 @@ impl Dispatcher {
         reply_rx.recv().await.unwrap_or_default()
     }
 
-    async fn read_after_barrier(self: &Arc<Self>, barrier: &Barrier, read: LocalRead, responder: PendingResponse) {
-        let LocalRead { op, groups, scope, is_backlogged } = read;
-        let is_partial = matches!(&op, Op::Lookup(request) if request.partial);
+    async fn read_after_barrier(
+        self: &Arc<Self>,
+        barrier: &Barrier,
+        groups: Vec<GroupId>,
+        read: LocalRead,
+        responder: PendingResponse,
+    ) {
+        let is_partial = matches!(&read.op, Op::Lookup(request) if request.partial);
         let limit = if is_partial { barrier.with_round_trips(PARTIAL_BARRIER_TIMEOUT) } else { BARRIER_TIMEOUT };
         let failed_shards = if groups.is_empty() { Vec::new() } else { barrier.wait(groups, limit).await };
-        match op {
-            op if failed_shards.is_empty() => match scope {
-                Some(db) => self.list(db, op, responder),
-                None => self.execute_to_end(op, responder, is_backlogged).await,
-            },
+        if failed_shards.is_empty() {
+            self.read_to_end(read, responder).await;
+        } else {
             // Older data are never returned instead, because a client would then miss messages for good.
-            op => self.refuse_shards(op, failed_shards, RequestRefusal::no_leader(), responder),
+            self.refuse_shards(read.op, failed_shards, RequestRefusal::no_leader(), responder);
+        }
+    }
+
+    async fn read_to_end(self: &Arc<Self>, read: LocalRead, responder: PendingResponse) {
+        if let Some(work) = self.start_read(read, responder) {
+            work.await;
         }
     }
 
@@ -312,5 +312,11 @@ impl ForwardHandler for Dispatcher {
             Some(op) => self.read_here(op, shards).boxed(),
             None => self.serve_forwarded(request),
         }
+    }
+
+    fn overdue_for(&self, group: GroupId) -> Option<Duration> {
+        let shard = shard_of_group(group).filter(|shard| channel_group_id(*shard) == group)?;
+        let leadership = self.overdue.leadership(shard)?;
+        leadership.overdue_since().map(|since| since.elapsed())
     }
 }

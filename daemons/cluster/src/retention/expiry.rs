@@ -3,13 +3,15 @@
 //! The leader of each group proposes an ordinary deletion at the deadline. So no reader needs a clock, and all
 //! replicas, caches and waiting events lose the message together. A deletion cannot be undone, so the age of a message
 //! comes from [`clock`], which ignores unconfirmed time.
+//!
+//! A new leader first checks all its buckets. Reads wait for that, see [`OverdueShards`].
 
 mod backfill;
 mod clock;
 mod clock_file;
 mod due;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,11 +19,13 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
 use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::messages::command::encode_expiry_index_change;
 use wk_cluster_state::messages::expiry_index::{ExpiryEntry, ExpiryIndexChange};
 use wk_os::clock::{unix_ms, until_next_tick};
+use wk_rpc::requests::ExpiryWait;
 use wk_store::{ChannelNumber, keys};
 use wk_telemetry::LogRateLimiter;
 use wk_types::Bucket;
@@ -34,10 +38,11 @@ use super::removal::{RemovalReason, Remover};
 use crate::control::Reconciler;
 use crate::groups::append::ChannelGroup;
 use crate::limits::{
-    BARRIER_TIMEOUT, EXPIRY_BATCH_INTERVAL, EXPIRY_CLOCK_SAVE_INTERVAL, EXPIRY_CONCURRENCY, EXPIRY_POLL_INTERVAL,
-    EXPIRY_RECHECK_INTERVAL, EXPIRY_RETRY_DELAY,
+    BARRIER_TIMEOUT, EXPIRY_BATCH_INTERVAL, EXPIRY_BUCKET_CONCURRENCY, EXPIRY_BUCKETS_IN_FLIGHT_MAX,
+    EXPIRY_CHANNEL_CONCURRENCY, EXPIRY_CLOCK_SAVE_INTERVAL, EXPIRY_POLL_INTERVAL, EXPIRY_RECHECK_INTERVAL,
+    EXPIRY_RETRY_DELAY, LEADER_POLL_INTERVAL,
 };
-use crate::routing::{Barrier, ReadSet};
+use crate::routing::{Barrier, Leadership, OverdueShards, ReadSet};
 
 static FAILURE_WARNINGS: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(5));
 
@@ -49,8 +54,20 @@ pub struct Expirer {
     pub reconciler: Option<Reconciler>,
     /// `None`: this node is alone.
     pub barrier: Option<Arc<Barrier>>,
+    pub overdue: Arc<OverdueShards>,
     /// Folder of this daemon.
     pub dir: PathBuf,
+}
+
+/// Work that remains for the buckets of a group.
+#[derive(Debug, Default)]
+struct GroupScans {
+    /// Times at which buckets need a full scan.
+    rechecks: HashMap<Bucket, Instant>,
+    /// The last leadership that began with a full scan.
+    leadership: Option<Leadership>,
+    /// Buckets whose scan has not yet succeeded in that leadership.
+    unchecked: HashSet<Bucket>,
 }
 
 impl Expirer {
@@ -75,8 +92,9 @@ impl Expirer {
                 sleep(until_next_tick(EXPIRY_CLOCK_SAVE_INTERVAL)).await;
             }
         };
-        let groups = self.remover.shards.channel_groups().iter().map(|group| self.run_group(group, &clock));
-        tokio::join!(save_clock, self.run_backfill(), join_all(groups));
+        let permits = Semaphore::new(EXPIRY_BUCKETS_IN_FLIGHT_MAX);
+        let groups = self.remover.shards.channel_groups().iter().map(|group| self.run_group(group, &clock, &permits));
+        tokio::join!(save_clock, self.watch_quorums(), self.run_backfill(), join_all(groups));
     }
 
     /// Advances the clock to the present, and returns a copy.
@@ -98,26 +116,62 @@ impl Expirer {
             && group.raft_group().is_some_and(|group| group.is_leader())
     }
 
-    async fn run_group(&self, group: &Arc<ChannelGroup>, clock: &Mutex<ExpiryClock>) {
-        let schedule = self.remover.shards.expiry_schedule();
-        let mut rechecks = HashMap::new();
+    /// Messages also become overdue while a leader has no quorum, and its term may outlast that.
+    async fn watch_quorums(&self) {
         loop {
-            let mut until_due = Duration::MAX;
-            if self.is_leader(group) {
-                self.expire_group(group, clock, &mut rechecks).await;
-                let next_ms = group.placement().buckets().map(|bucket| schedule.next_ms(bucket)).min().unwrap_or(0);
-                until_due = Duration::from_millis(u64::try_from(next_ms.saturating_sub(unix_ms())).unwrap_or(0));
+            sleep(until_next_tick(EXPIRY_POLL_INTERVAL)).await;
+            for shard in 0..self.remover.shards.shard_count() {
+                if self.remover.shards.conditions().is_stopped(shard) {
+                    self.overdue.restart(shard);
+                }
             }
-            sleep(until_next_tick(EXPIRY_POLL_INTERVAL).min(until_due.max(EXPIRY_BATCH_INTERVAL))).await;
         }
     }
 
-    /// Deletes the due messages of a group. `rechecks`: times at which its buckets need a full scan.
+    async fn run_group(&self, group: &Arc<ChannelGroup>, clock: &Mutex<ExpiryClock>, permits: &Semaphore) {
+        let shards = &self.remover.shards;
+        let placement = group.placement();
+        let schedule = shards.expiry_schedule();
+        let mut scans = GroupScans::default();
+        loop {
+            let mut pause = Duration::MAX;
+            match self.overdue.leadership(placement.shard) {
+                None => {}
+                // Without a lease, the index may lack messages of the previous leader.
+                Some(leadership) if !leadership.is_caught_up && !shards.has_lease(placement.group) => {
+                    if leadership.since.elapsed() < ExpiryWait::Read.limit() && !shards.is_stopped(placement.group) {
+                        pause = LEADER_POLL_INTERVAL;
+                    }
+                }
+                Some(leadership) => {
+                    if !leadership.is_caught_up && scans.leadership.replace(leadership) != Some(leadership) {
+                        scans.unchecked = placement.buckets().collect();
+                        placement.buckets().for_each(|bucket| schedule.add(bucket, 0));
+                    }
+                    self.expire_group(group, clock, permits, &mut scans).await;
+                    if !leadership.is_caught_up && scans.unchecked.is_empty() {
+                        // Further messages may have expired during a long first pass.
+                        self.expire_group(group, clock, permits, &mut scans).await;
+                        self.overdue.set_caught_up(placement.shard, leadership);
+                    }
+                    let next_ms = placement.buckets().map(|bucket| schedule.next_ms(bucket)).min().unwrap_or(0);
+                    let until_due_ms = u64::try_from(next_ms.saturating_sub(unix_ms())).unwrap_or(0);
+                    pause = Duration::from_millis(until_due_ms).max(EXPIRY_BATCH_INTERVAL);
+                }
+            }
+            let pause = pause.min(until_next_tick(EXPIRY_POLL_INTERVAL));
+            // Both outcomes lead to the next round.
+            timeout(pause, self.overdue.wait_for_new_leadership(placement.shard)).await.ok();
+        }
+    }
+
+    /// Deletes the due messages of a group.
     async fn expire_group(
         &self,
         group: &Arc<ChannelGroup>,
         clock: &Mutex<ExpiryClock>,
-        rechecks: &mut HashMap<Bucket, Instant>,
+        permits: &Semaphore,
+        GroupScans { rechecks, unchecked, .. }: &mut GroupScans,
     ) {
         let schedule = self.remover.shards.expiry_schedule();
         let now = Instant::now();
@@ -125,13 +179,26 @@ impl Expirer {
         let now_ms = unix_ms();
         let due: Vec<Bucket> =
             group.placement().buckets().filter(|bucket| schedule.next_ms(*bucket) <= now_ms).collect();
-        let expire = |bucket| async move { (bucket, self.expire_bucket(group, bucket, clock).await) };
-        let mut outcomes = stream::iter(due).map(expire).buffer_unordered(EXPIRY_CONCURRENCY);
+        // An unchecked bucket needs a full scan, also if a new deadline comes before its retry.
+        for bucket in due.iter().filter(|bucket| unchecked.contains(bucket)) {
+            schedule.add(*bucket, 0);
+        }
+        let expire = |bucket| async move {
+            let _permit = permits.acquire().await;
+            (bucket, self.expire_bucket(group, bucket, clock).await)
+        };
+        let mut outcomes = stream::iter(due).map(expire).buffer_unordered(EXPIRY_BUCKET_CONCURRENCY);
         while let Some((bucket, outcome)) = outcomes.next().await {
-            let recheck_after = outcome.unwrap_or_else(|err| {
-                warn_of_failure(&err);
-                Some(EXPIRY_RETRY_DELAY)
-            });
+            let recheck_after = match outcome {
+                Ok(recheck_after) => {
+                    unchecked.remove(&bucket);
+                    recheck_after
+                }
+                Err(err) => {
+                    warn_of_failure(&err);
+                    Some(EXPIRY_RETRY_DELAY)
+                }
+            };
             if let Some(at) = recheck_after.map(|delay| Instant::now() + delay) {
                 rechecks.entry(bucket).and_modify(|earlier| *earlier = at.min(*earlier)).or_insert(at);
             }
@@ -178,7 +245,7 @@ impl Expirer {
         channels: Vec<DueMessages>,
     ) -> Result<(), RequestRefusal> {
         let deletions = stream::iter(channels).map(|due| self.delete_in_channel(group, due));
-        let mut outcomes = deletions.buffer_unordered(EXPIRY_CONCURRENCY);
+        let mut outcomes = deletions.buffer_unordered(EXPIRY_CHANNEL_CONCURRENCY);
         let mut change = ExpiryIndexChange { bucket: bucket.index(), ..ExpiryIndexChange::default() };
         let mut result = Ok(());
         while let Some(outcome) = outcomes.next().await {

@@ -22,7 +22,7 @@ use wk_raft::Group;
 use wk_store::GroupId;
 use wk_types::NodeId;
 
-use super::waiters::Waiters;
+use super::waiters::{Confirmation, Waiters};
 use super::{ReadSet, groups_of, usable_leader};
 use crate::groups::Shards;
 use crate::limits::{BARRIER_STEP_TIMEOUT, LEADER_POLL_INTERVAL, PARTIAL_LOOKUP_ROUND_TRIPS};
@@ -98,6 +98,12 @@ impl Barrier {
         failed.into_iter().filter_map(shard_of_group).collect()
     }
 
+    /// Start of the leadership of another node that had not yet deleted the overdue messages of a group, as of the last
+    /// barrier that was passed for it.
+    pub fn overdue_since(&self, group: GroupId) -> Option<Instant> {
+        self.waiters.lock().confirmation(group)?.overdue_since
+    }
+
     /// Serves the waiting reads. Never returns.
     pub async fn run(&self) {
         let mut requests = FuturesUnordered::new();
@@ -118,10 +124,10 @@ impl Barrier {
                 Some((node, sent_at, reply)) = requests.next() => {
                     asked.remove(&node);
                     next_request_at.insert(node, sent_at + self.request_spacing(&reply));
-                    for (group, index) in self.confirm_current(node, sent_at, &reply) {
+                    for (group, index, confirmation) in self.confirm_current(node, sent_at, &reply) {
                         if let Entry::Vacant(entry) = catching_up.entry(group.id()) {
                             entry.insert(sent_at);
-                            catch_ups.push(self.catch_up(group, index, sent_at));
+                            catch_ups.push(self.catch_up(group, index, confirmation));
                         }
                     }
                 }
@@ -145,7 +151,7 @@ impl Barrier {
         for (id, newest_arrival) in &awaited {
             let Some(group) = self.shards.shard_group(*id) else { continue };
             if group.lease_read_index().is_some() {
-                waiters.confirm(*id, now);
+                waiters.confirm(*id, Confirmation { at: now, overdue_since: None });
                 has_new_lease = true;
             } else if catching_up.get(id).is_none_or(|asked_at| asked_at <= newest_arrival) {
                 leaders.extend(usable_leader(&group, &members).filter(|leader| *leader != local_id).zip(Some(*id)));
@@ -182,25 +188,28 @@ impl Barrier {
     }
 
     /// Confirms the groups of a reply whose local replicas have reached their index. Returns the others.
-    fn confirm_current(&self, node: NodeId, sent_at: Instant, reply: &BarrierReply) -> Vec<(Group, u64)> {
+    fn confirm_current(&self, node: NodeId, sent_at: Instant, reply: &BarrierReply) -> Vec<(Group, u64, Confirmation)> {
         if self.shards.cluster_state().members().is_down(node) {
             return Vec::new();
         }
-        let replica = |(id, index): (&u32, &u64)| Some((self.shards.shard_group(GroupId(*id))?, *index));
-        let replicas = reply.groups.iter().zip(&reply.applied).filter_map(replica);
-        let (current, behind): (Vec<_>, Vec<_>) = replicas
-            .filter(|(group, _)| group.is_replica_intact())
-            .partition(|(group, index)| group.applied_index() >= *index);
-        let mut waiters = self.waiters.lock();
-        for (group, _) in current {
-            waiters.confirm(group.id(), sent_at);
+        let mut behind = Vec::new();
+        for (id, index) in reply.groups.iter().zip(&reply.applied) {
+            let Some(group) = self.shards.shard_group(GroupId(*id)).filter(Group::is_replica_intact) else { continue };
+            let overdue_for = reply.overdue_for_ms.get(id).copied().map(Duration::from_millis);
+            let overdue_since = overdue_for.and_then(|age| Instant::now().checked_sub(age));
+            let confirmation = Confirmation { at: sent_at, overdue_since };
+            if group.applied_index() >= *index {
+                self.waiters.lock().confirm(group.id(), confirmation);
+            } else {
+                behind.push((group, *index, confirmation));
+            }
         }
         behind
     }
 
-    async fn catch_up(&self, group: Group, index: u64, asked_at: Instant) -> GroupId {
+    async fn catch_up(&self, group: Group, index: u64, confirmation: Confirmation) -> GroupId {
         if group.wait_applied(index, BARRIER_STEP_TIMEOUT).await.is_ok() && group.is_replica_intact() {
-            self.waiters.lock().confirm(group.id(), asked_at);
+            self.waiters.lock().confirm(group.id(), confirmation);
         }
         group.id()
     }

@@ -14,12 +14,21 @@ struct Waiter {
     done_tx: oneshot::Sender<()>,
 }
 
+/// Proof that the local replica of a group is current.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Confirmation {
+    /// The replica has everything that was acknowledged before this time.
+    pub(super) at: Instant,
+    /// Start of the leadership, if another node leads and has not yet deleted the overdue messages.
+    pub(super) overdue_since: Option<Instant>,
+}
+
 /// The waiting reads, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Waiters {
     waiters: Vec<Waiter>,
-    /// By group number: the local replica has everything that was acknowledged before this time.
-    confirmed_at: Vec<Option<Instant>>,
+    /// The newest of each group, by group number.
+    confirmations: Vec<Option<Confirmation>>,
 }
 
 fn index_of(group: GroupId) -> usize {
@@ -34,19 +43,25 @@ impl Waiters {
         done_rx
     }
 
-    /// Records that the local replica of a group has everything that was acknowledged before `at`.
-    pub(super) fn confirm(&mut self, group: GroupId, at: Instant) {
-        if self.confirmed_at.len() <= index_of(group) {
-            self.confirmed_at.resize(index_of(group) + 1, None);
+    /// Records a confirmation, unless the group has a newer one.
+    pub(super) fn confirm(&mut self, group: GroupId, confirmation: Confirmation) {
+        if self.confirmations.len() <= index_of(group) {
+            self.confirmations.resize(index_of(group) + 1, None);
         }
-        if let Some(confirmed_at) = self.confirmed_at.get_mut(index_of(group)) {
-            *confirmed_at = Some(at).max(*confirmed_at);
+        if let Some(newest) = self.confirmations.get_mut(index_of(group))
+            && newest.is_none_or(|newest| newest.at <= confirmation.at)
+        {
+            *newest = Some(confirmation);
         }
+    }
+
+    pub(super) fn confirmation(&self, group: GroupId) -> Option<Confirmation> {
+        *self.confirmations.get(index_of(group))?
     }
 
     /// Whether a read that arrived at this time may read a group.
     pub(super) fn is_confirmed(&self, group: GroupId, arrived_at: Instant) -> bool {
-        self.confirmed_at.get(index_of(group)).is_some_and(|confirmed_at| *confirmed_at > Some(arrived_at))
+        self.confirmation(group).is_some_and(|confirmation| confirmation.at > arrived_at)
     }
 
     /// Releases the reads that can run, and forgets those that have given up. Returns the groups for which the others
@@ -78,13 +93,14 @@ mod tests {
         let start = Instant::now();
         let [one, two] = [1, 2].map(GroupId);
         let at = |ms| start + Duration::from_millis(ms);
+        let confirmed_at = |ms| Confirmation { at: at(ms), overdue_since: None };
         let mut waiters = Waiters::default();
         let mut early = waiters.add(at(1), vec![one, two]);
         let mut late = waiters.add(at(3), vec![one]);
-        waiters.confirm(one, at(2));
+        waiters.confirm(one, confirmed_at(2));
         assert_eq!(waiters.release(), [(one, at(3)), (two, at(1))].into());
-        waiters.confirm(two, at(2));
-        waiters.confirm(two, at(0));
+        waiters.confirm(two, confirmed_at(2));
+        waiters.confirm(two, confirmed_at(0));
         assert_eq!(waiters.release(), [(one, at(3))].into());
         assert!(early.try_recv().is_ok());
         assert!(late.try_recv().is_err());

@@ -37,7 +37,7 @@ use crate::maintenance::{self, Maintenance};
 use crate::metrics::Metrics;
 use crate::read_pool::{Priority, ReadPool};
 use crate::retention::{Expirer, Remover, Sweeper};
-use crate::routing::{Barrier, Forwarder};
+use crate::routing::{Barrier, Forwarder, OverdueShards};
 use crate::rpc::admin::AdminService;
 use crate::rpc::locks::LocksService;
 use crate::rpc::nodes::NodesService;
@@ -113,6 +113,7 @@ fn start_dispatcher(
     let forwarder = Forwarder::new(shards.clone(), peers.clone(), metrics.cluster.forwarded_requests.clone());
     let remover =
         Remover::new(shards.clone(), slow_read_pool.clone(), forwarder.clone(), &config.retention, &metrics.retention);
+    let overdue = Arc::new(OverdueShards::new(shards.clone(), config.retention.enforce_expire));
     let dispatcher = Arc::new(Dispatcher {
         appender: Appender::new(
             shards.clone(),
@@ -132,6 +133,7 @@ fn start_dispatcher(
         request_fault: config.request_fault.clone(),
         remover,
         barrier: peers.clone().map(|peers| Arc::new(Barrier::new(shards.clone(), peers, metrics.cluster.clone()))),
+        overdue,
         forwarder,
         damage: Arc::clone(damage),
         slow_read_pool,
@@ -384,6 +386,7 @@ fn start_housekeeping(
         remover: dispatcher.remover.clone(),
         reconciler: reconciler.cloned(),
         barrier: dispatcher.barrier.clone(),
+        overdue: Arc::clone(&dispatcher.overdue),
         dir: config.dir.clone(),
     };
     tasks.spawn(stop.clone().run_until_cancelled_owned(Box::pin(expirer.run())));

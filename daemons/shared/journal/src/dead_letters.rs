@@ -74,7 +74,7 @@ pub trait Resender: Send + Sync {
 }
 
 /// Sends dead letters after `request.after`, oldest first. Ends after one page, after [`DEAD_LETTER_RETRY_TIMEOUT`], or
-/// when the consumer is unavailable.
+/// when the consumer is unavailable. The page also ends before a message whose shard still deletes overdue messages.
 ///
 /// # Errors
 /// Dead letters could not be read or changed. Some may be sent again later.
@@ -84,6 +84,8 @@ pub async fn retry(
     request: api::RetryDeadRequest,
 ) -> Result<api::RetryDeadReply, CallError> {
     let deadline = Instant::now() + DEAD_LETTER_RETRY_TIMEOUT;
+    let first_key = pb::DeadLetterKey { endpoint: request.name.clone(), ..pb::DeadLetterKey::default() };
+    let mut last_key = request.after.clone().unwrap_or(first_key);
     let page = store
         .read(pb::DeadLettersRequest { endpoint: request.name, after: request.after, limit: DEAD_LETTER_PAGE_SIZE })
         .await?;
@@ -91,22 +93,26 @@ pub async fn retry(
     let mut has_more = page.more;
     let mut to_remove = Vec::new();
     let mut refused = Vec::new();
-    let mut last_key = None;
     let mut error = None;
     for dead_letter in page.letters {
         if Instant::now() >= deadline {
             has_more = true;
             break;
         }
-        let outcome = match resender.send(&dead_letter).await {
+        let outcome = match send_if_current(store, resender, &dead_letter).await {
             Ok(outcome) => outcome,
+            // The cluster has already held the call for a while, so the caller may ask again at once.
+            Err(CallError::Refused { code: pb::Code::NotReady, .. }) => {
+                has_more = true;
+                break;
+            }
             Err(err) => {
                 error = Some(err);
                 break;
             }
         };
         let key = dead_letter.key.clone().unwrap_or_default();
-        last_key = Some(key.clone());
+        last_key.clone_from(&key);
         match outcome {
             ResendOutcome::Accepted => {
                 reply.accepted += 1;
@@ -138,11 +144,27 @@ pub async fn retry(
     // First remove the accepted dead letters, so that they are not sent again if a later step fails.
     store.remove(&to_remove).await?;
     store.put(refused).await?;
-    reply.next = if has_more { last_key } else { None };
+    reply.next = if has_more { Some(last_key) } else { None };
     match error {
         Some(err) => Err(err),
         None => Ok(reply),
     }
+}
+
+/// Compares the message of a dead letter first, because that waits longer for overdue deletions than a read does.
+async fn send_if_current(
+    store: &dyn DeadLetterStore,
+    resender: &dyn Resender,
+    dead_letter: &pb::DeadLetter,
+) -> Result<ResendOutcome, CallError> {
+    if let Some(Content::Message(position)) = &dead_letter.content {
+        let copy =
+            pb::MessageCopy { channel: position.channel.clone(), seq: position.seq.into(), ..Default::default() };
+        if store.current_versions(&[copy]).await?.iter().any(|current| current.deleted) {
+            return Ok(ResendOutcome::Obsolete);
+        }
+    }
+    resender.send(dead_letter).await
 }
 
 /// Removes the dead letters of an endpoint up to the key `request.upto`, or all of them if there is no key. Returns the

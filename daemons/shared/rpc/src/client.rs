@@ -32,7 +32,7 @@ use wk_proto::cluster::v1::Code;
 use wk_types::{Daemon, InstanceName};
 
 use crate::limits::{CALLS_IN_FLIGHT_MAX, FAILOVER_DEADLINE};
-use crate::requests::{ClusterRequest, Policy, Retry, Timeout};
+use crate::requests::{ClusterRequest, ExpiryWait, Policy, Retry, Timeout};
 use crate::table::NodeTableWatch;
 use pending::PendingCalls;
 
@@ -136,6 +136,8 @@ struct Shared {
     feature_level: AtomicU32,
     /// See [`ClusterDataClient::is_disk_low`].
     disk_low: AtomicBool,
+    /// See [`ClusterDataClient::enforces_expiry`].
+    enforces_expiry: AtomicBool,
     /// See [`ClusterDataClient::content_epoch`].
     content_epoch: AtomicU64,
     /// See [`ClusterDataClient::last_change_ms`].
@@ -164,6 +166,7 @@ impl ClusterDataClient {
             connected: watch::channel(false).0,
             feature_level: AtomicU32::new(0),
             disk_low: AtomicBool::new(false),
+            enforces_expiry: AtomicBool::new(false),
             content_epoch: AtomicU64::new(0),
             last_change_ms: AtomicI64::new(0),
             clock_correction_ms: AtomicI64::new(0),
@@ -192,10 +195,13 @@ impl ClusterDataClient {
     /// See [`Self::call`].
     pub async fn execute(&self, op: Op) -> Result<ReplyResult, CallError> {
         let policy = Policy::of(&op);
-        let timeout = match policy.timeout {
+        let mut timeout = match policy.timeout {
             Timeout::OrFailover(timeout) if self.table.get().cluster_node_id().0 != 0 => timeout.max(FAILOVER_DEADLINE),
             Timeout::OrFailover(timeout) | Timeout::Fixed(timeout) => timeout,
         };
+        if self.enforces_expiry() && ExpiryWait::of(&op) == Some(ExpiryWait::Read) {
+            timeout += ExpiryWait::Read.limit();
+        }
         if policy.retry == Retry::ByClient {
             return self.send_with_retries(op, timeout).await;
         }
@@ -275,6 +281,11 @@ impl ClusterDataClient {
     /// the oldest events for backends must be dropped.
     pub fn is_disk_low(&self) -> bool {
         self.shared.disk_low.load(Ordering::Relaxed)
+    }
+
+    /// True when the cluster daemon deletes expired messages. False before the first stream is open.
+    pub fn enforces_expiry(&self) -> bool {
+        self.shared.enforces_expiry.load(Ordering::Relaxed)
     }
 
     /// Returns a counter that increases with each restore of a backup, which may bring back older texts of messages. 0:

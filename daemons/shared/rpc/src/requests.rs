@@ -3,6 +3,7 @@
 //! [`crate::ClusterDataClient::call`] sends any of them, and the cluster daemon routes and counts them by this table.
 
 mod declare;
+mod expiry_wait;
 mod policy;
 mod route;
 
@@ -20,6 +21,7 @@ use Timeout::{Fixed, OrFailover};
 use declare::{declare_queries, declare_requests, requests};
 
 pub use declare::ClusterRequest;
+pub use expiry_wait::ExpiryWait;
 pub use policy::{Class, Policy, Retry, Timeout};
 pub use route::{ReadSet, Route, Sharding, sorted};
 

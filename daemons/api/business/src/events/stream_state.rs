@@ -18,7 +18,7 @@ use crate::error::{ApiError, internal_error};
 use crate::events::SETTING_STREAM;
 use crate::infra::memory_budget;
 use crate::limits::{EVENTS_BYTES_MAX, EVENTS_LIMIT_DEFAULT, EVENTS_LIMIT_MAX, STREAMS_PER_QUERY};
-use crate::node::queries::{channel_ref, stored_events};
+use crate::node::queries::{channel_ref, lookup, stored_events};
 use crate::node::{Node, NodeError};
 
 /// Selects the stream messages of a channel.
@@ -267,6 +267,7 @@ pub async fn sync(node: &dyn Node, request: EventSync) -> Result<SyncedEvents, A
     let client_msg_no = request.client_msg_no.trim();
     let read = async {
         let channel = resolve_channel(node, &request).await?;
+        wait_for_overdue_deletions(node, &channel).await?;
         let stored = stored_events(
             node,
             pb::EventsRequest { streams: vec![stream_ref(&channel, client_msg_no)], ..pb::EventsRequest::default() },
@@ -299,6 +300,16 @@ pub async fn sync(node: &dyn Node, request: EventSync) -> Result<SyncedEvents, A
         events,
         filtered_by_event_key: request.event_key,
     })
+}
+
+/// Reads the head of a channel, which waits until its overdue messages are deleted. A read of events does not wait,
+/// because sending needs it.
+async fn wait_for_overdue_deletions(node: &dyn Node, channel: &ChannelKey) -> Result<(), NodeError> {
+    if node.status().enforce_expire {
+        let head = pb::HeadQuery { channel: Some(channel_ref(channel)), after_seq: u32::MAX, ..Default::default() };
+        lookup(node, vec![pb::Query { kind: Some(pb::query::Kind::Head(head)) }]).await?;
+    }
+    Ok(())
 }
 
 /// Reads the message of a stream, and returns whether its text was replaced, recalled or deleted.

@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::mpsc;
+use wk_os::clock::millis;
 use wk_proto::cluster::v1::{Reply, Request};
 use wk_proto::peer::v1::{BarrierReply, Purpose, RemoteRead};
 use wk_raft::{GroupId, Groups, NetworkError};
@@ -27,6 +28,8 @@ pub trait ForwardHandler: Send + Sync + 'static {
     fn serve_forwarded(self: Arc<Self>, request: Request) -> BoxFuture<'static, Reply>;
     /// Carries out a read with the replicas of this node. Lists and searches cover only `shards`.
     fn serve_read(self: Arc<Self>, request: Request, shards: Vec<u16>) -> BoxFuture<'static, Reply>;
+    /// Age of this node's leadership of a group that may still have overdue messages. `None`: it has none.
+    fn overdue_for(&self, group: GroupId) -> Option<Duration>;
 }
 
 /// State of the server side.
@@ -80,12 +83,25 @@ pub(super) async fn serve_read(shared: &SharedLinkState, body: Bytes) -> Result<
 }
 
 /// Answers a read barrier for the requested groups that this node leads.
-pub(super) fn serve_barrier(groups: &Groups, request: &[u8]) -> Bytes {
+pub(super) fn serve_barrier(shared: &SharedLinkState, groups: &Groups, request: &[u8]) -> Bytes {
+    let handler = shared.forward_server.handler.get().and_then(Weak::upgrade);
     let ids = request.as_chunks().0.iter().map(|id| GroupId(u32::from_be_bytes(*id)));
-    let requested = ids.filter_map(|id| groups.get(id));
-    let led_groups = requested.filter_map(|group| Some((group.id().0, group.follower_read_index()?)));
-    let (groups, applied) = led_groups.unzip();
-    BarrierReply { groups, applied }.encode_to_vec().into()
+    let mut reply = BarrierReply::default();
+    for group in ids.filter_map(|id| groups.get(id)) {
+        // This comes before the index, so that the index covers the deletions.
+        let overdue_for = match &handler {
+            Some(handler) => handler.overdue_for(group.id()),
+            // This node is still starting.
+            None => Some(Duration::ZERO),
+        };
+        let Some(index) = group.follower_read_index() else { continue };
+        reply.groups.push(group.id().0);
+        reply.applied.push(index);
+        if let Some(age) = overdue_for {
+            reply.overdue_for_ms.insert(group.id().0, millis(age));
+        }
+    }
+    reply.encode_to_vec().into()
 }
 
 /// Client side. Cheap to clone. It does not keep the connections open.

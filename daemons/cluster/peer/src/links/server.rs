@@ -180,7 +180,7 @@ impl ServerConn<'_> {
         let response = self
             .shared
             .groups()
-            .map(|groups| forwarding::serve_barrier(&groups, &frame.body))
+            .map(|groups| forwarding::serve_barrier(self.shared, &groups, &frame.body))
             .ok_or(NetworkError::Refused);
         // The error is ignored: it means that the connection has ended.
         drop(self.frame_tx.send(response_frame(frame, response)).await);

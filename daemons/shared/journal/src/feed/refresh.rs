@@ -2,14 +2,20 @@
 //! one is dropped.
 //!
 //! Messages are compared with the stored ones only after some message of the cluster has changed, or after a failure.
-//! Otherwise this costs nothing.
+//! Otherwise this costs nothing. A message with a lifetime is compared at least once: it may be overdue after a start
+//! or a failover, and only the comparison waits for its deletion.
 
+use wk_link::codec::Reader;
+use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
 
 use super::Feed;
 use crate::consumer::Message;
 use crate::journal::Journal;
 use crate::limits::READ_RETRY_DELAY;
+
+/// Epoch before all others, for messages that must be compared in any case.
+const UNCHECKED_EPOCH: u64 = 0;
 
 /// Counter that grows whenever messages that were read earlier may be outdated.
 #[derive(Debug, Default)]
@@ -24,7 +30,7 @@ impl ChangeEpoch {
     pub(super) fn current(&mut self, journal: &dyn Journal) -> u64 {
         let changed_ms = journal.last_change_ms();
         self.number += u64::from(std::mem::replace(&mut self.changed_ms, changed_ms) != changed_ms);
-        self.number
+        UNCHECKED_EPOCH + 1 + self.number
     }
 
     /// Call it after a failure. During a backoff this process may get no reply of the cluster that would tell of a
@@ -35,6 +41,11 @@ impl ChangeEpoch {
 }
 
 impl Feed {
+    /// Epoch in which the messages of an entry are known to be current, if it was read in `read_epoch`.
+    pub(super) fn entry_epoch(&self, entry: &pb::JournalEntry, read_epoch: u64) -> u64 {
+        if self.shared.journal().enforces_expiry() && has_lifetime(entry) { UNCHECKED_EPOCH } else { read_epoch }
+    }
+
     /// Refreshes the messages of the next batch. False: the cluster did not answer, so nothing may be sent.
     pub(super) async fn refresh_batch(&mut self) -> bool {
         let epoch = self.change_epoch.current(self.shared.journal());
@@ -119,6 +130,13 @@ impl Feed {
             self.advance_cursor(new_cursor);
         }
     }
+}
+
+/// Whether an entry has the text of a message that expires.
+fn has_lifetime(entry: &pb::JournalEntry) -> bool {
+    let mut reader = Reader::new(&entry.records);
+    let mut messages = std::iter::from_fn(|| StoredMessage::read(&mut reader).ok());
+    entry.change() != pb::MessageChange::Delete && messages.any(|stored| stored.message.expire != 0)
 }
 
 fn to_message_copy(message: &Message) -> pb::MessageCopy {

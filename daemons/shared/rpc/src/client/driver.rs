@@ -46,9 +46,10 @@ async fn run_stream(
     // The task is aborted on return, so that no request is sent after the stream was given up.
     let _writer = AbortOnDropHandle::new(tokio::spawn(write_messages(outgoing, write, DATA_PREFACE)));
     let mut replies = MessageReader::<pb::Reply>::open(read, DATA_PREFACE).await?;
-    let features = replies.message().await?.ok_or(io::ErrorKind::UnexpectedEof)?.features;
+    let first_reply = replies.message().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
     // Overwrite the known level, because a new cluster process may be a downgrade.
-    shared.feature_level.store(from_wire_level(features), Ordering::Relaxed);
+    shared.feature_level.store(from_wire_level(first_reply.features), Ordering::Relaxed);
+    shared.enforces_expiry.store(first_reply.enforces_expiry, Ordering::Relaxed);
     // The clock of a new cluster process may be behind that of the old one.
     shared.last_change_ms.store(0, Ordering::Relaxed);
     backoff.reset();

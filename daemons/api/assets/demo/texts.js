@@ -12,9 +12,11 @@ export const statusTexts = {
   readBy: (count, total) => localize(`read by ${count} of ${total}`, `${count}/${total} 人已读`),
 };
 
+/** @param {number} seconds */
 export function lifetimeText(seconds) {
-  const [size, english, chinese] = [[3600, 'h', '小时'], [60, 'min', '分钟'], [1, 's', '秒']].find(([unit]) => seconds % unit === 0);
-  return localize(`disappears after ${seconds / size} ${english}`, `${seconds / size} ${chinese}后消失`);
+  const size = [3600, 60].find((unit) => seconds % unit === 0) ?? 1;
+  const unit = { 1: localize('s', '秒'), 60: localize('min', '分钟'), 3600: localize('h', '小时') }[size];
+  return localize(`disappears after ${seconds / size} ${unit}`, `${seconds / size} ${unit}后消失`);
 }
 
 /** First line of a conversation. */

@@ -375,7 +375,7 @@ test('the provider gets all chats, and every change that a device has missed', a
   await waitForChats('hello', 102);
 });
 
-test('messages disappear with their preview and count, online and offline', (t) => Promise.all([site, olderSite].map(async (host, n) => {
+async function checkExpiry(t, host, n) {
   const [from, to] = [`spy${n}`, `chief${n}`];
   await node.sendText(from, to, 1, 'kept');
   const [sender, list, offlineList, offlineChat] = await Promise.all([from, to, to, from].map((name) => openApp(t, name, host)));
@@ -404,7 +404,11 @@ test('messages disappear with their preview and count, online and offline', (t) 
   await goOnline([offlineList, offlineChat]);
   await waitForTexts(offlineList, '#chats li', [`${from}: kept (1)`]);
   await waitForTexts(offlineChat, '#messages li div', [`${from}: kept`]);
-})));
+}
+
+test('messages disappear with their preview and count, online and offline', async (t) => {
+  await Promise.all([site, olderSite].map((host, n) => checkExpiry(t, host, n)));
+});
 
 test('the recipe for reactions fetches only for the open chat, and only after many changes', async (t) => {
   const crowd = Array.from({ length: 30 }, (_, n) => `guest${n}`);

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use wk_link::SendRefusal;
-use wk_link::item::{Body as _, ChannelSend, Device, HookDecision, HookRequest, HookResponse};
+use wk_link::item::{Body as _, ChannelSend, Deliver, Device, HookDecision, HookRequest, HookResponse};
 use wk_link::record::encode_with_original_hash;
 use wk_link::sender::Ticket;
 use wk_telemetry::LogRateLimiter;
@@ -256,7 +256,11 @@ impl Hooks {
         if self.next_hook(Hook::Backend, send.channel_type, send.conn).is_none() {
             return;
         }
-        let progress = HookProgress::Next(Hook::Backend);
+        // A hook that refused this command would keep expired texts on the screens.
+        let is_expiry_command = incoming.from_api
+            && incoming.no_persist()
+            && send.message.client_msg_no.starts_with(Deliver::EXPIRY_COMMAND_PREFIX);
+        let progress = if is_expiry_command { HookProgress::Allowed } else { HookProgress::Next(Hook::Backend) };
         let payload_hash = hash_payload(send.message.payload);
         incoming.hook_state = Some(Box::new(HookState { progress, payload_hash, device: device.into() }));
         if !incoming.no_persist() && !send.message.client_msg_no.is_empty() {

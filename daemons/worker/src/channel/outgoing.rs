@@ -25,7 +25,7 @@ pub(super) struct OutgoingMessage {
     pub audience: Audience,
     /// Channel id as the sender wrote it, if it cannot be derived from the internal id.
     pub sender_channel_id: Box<str>,
-    /// Receivers that replace the members of the channel.
+    /// Receivers that replace the members of the channel, or are excluded from them.
     pub receivers: Option<Uids>,
     /// `None`: the cursor does not wait for this message.
     pub cursor_hold: Option<CursorHold>,

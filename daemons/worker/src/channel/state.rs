@@ -51,7 +51,7 @@ pub(super) struct IncomingMessage {
     pub early_refusal: Option<EarlyRefusal>,
     /// Channel id as the sender wrote it, if it cannot be derived from the internal id.
     pub sender_channel_id: Box<str>,
-    /// Receivers that replace the members of the channel. Only for messages that are not stored.
+    /// Receivers that replace the members of the channel, or are excluded. Only for messages that are not stored.
     pub receivers: Option<Uids>,
     /// The encoded message.
     pub message: Bytes,

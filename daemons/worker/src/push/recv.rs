@@ -87,10 +87,11 @@ impl<'a> RecvTemplate<'a> {
         self.deliver.audience == Audience::StreamEnd
     }
 
-    /// True for the commands that tell online devices to fetch edits or reactions.
+    /// True for the commands that tell online devices of edits, reactions or expired messages.
     pub fn is_sync_command(&self) -> bool {
         self.is_unstored_command(Deliver::EDIT_COMMAND_PREFIX)
             || self.is_unstored_command(Deliver::REACTION_COMMAND_PREFIX)
+            || self.is_unstored_command(Deliver::EXPIRY_COMMAND_PREFIX)
     }
 
     fn is_unstored_command(&self, msg_no_prefix: &str) -> bool {

@@ -18,7 +18,7 @@ use crate::channel::handler::Output;
 use crate::channel::outgoing::{CursorHold, DeferredAck, OutgoingMessage};
 use crate::channel::queries::channel_ref;
 use crate::channel::recall::RecalledItem;
-use crate::channel::receiver_tag::ReceiverTag;
+use crate::channel::receiver_tag::{MemberDelta, ReceiverTag};
 use crate::channel::registry::{ChannelMut, ChannelRegistry};
 use crate::channel::state::Channel;
 use crate::channel::stream::completion::is_streaming_message;
@@ -109,19 +109,39 @@ impl DistributionHandler<'_> {
         }
     }
 
-    /// Receivers of the first message in the queue: its explicit receivers, or else those of the channel. `None` while
-    /// they are being read.
+    /// Receivers of the first message in the queue: its explicit receivers, or else those of the channel without the
+    /// excluded ones. `None` while they are being read.
     fn next_receivers(
         &mut self,
         channel: &mut Channel,
         now: Now,
         output: &mut impl Output,
     ) -> Option<Arc<ReceiverTag>> {
-        let owners = &self.distribution.owners;
-        if let Some(uids) = channel.outgoing.front().and_then(|outgoing| outgoing.receivers.as_ref()) {
-            self.counts.tags_built += 1;
-            return Some(Arc::new(ReceiverTag::build(uids.iter().map(|uid| &**uid), owners)));
+        let Some(uids) = channel.outgoing.front().and_then(|outgoing| outgoing.receivers.as_ref()) else {
+            return self.channel_receivers(channel, now, output);
+        };
+        let mut excluded = MemberDelta::new();
+        if channel.key.is_cmd() {
+            let names = uids.iter().filter_map(|uid| uid.strip_prefix(item::ChannelSend::EXCLUDED_PREFIX));
+            excluded.extend(names.map(|uid| (Box::from(uid), false)));
         }
+        let tag = if excluded.is_empty() {
+            ReceiverTag::build(uids.iter().map(|uid| &**uid), &self.distribution.owners)
+        } else {
+            self.channel_receivers(channel, now, output)?.with_delta(&excluded, &self.distribution.owners)
+        };
+        self.counts.tags_built += 1;
+        Some(Arc::new(tag))
+    }
+
+    /// Receivers of the channel. `None` while they are being read.
+    fn channel_receivers(
+        &mut self,
+        channel: &mut Channel,
+        now: Now,
+        output: &mut impl Output,
+    ) -> Option<Arc<ReceiverTag>> {
+        let owners = &self.distribution.owners;
         if let Some(tag) = channel.receivers.use_tag(channel.key.kind, &channel.outgoing, owners, now) {
             return Some(tag);
         }

@@ -193,10 +193,12 @@ async fn read_with_streams(
     include_private: bool,
 ) -> Result<(Vec<MessageResp>, bool), NodeError> {
     // Read both in parallel. For most users `hidden_seq` is 0, so the page need not be read again.
-    let hidden_seq = history_start::hidden_seq(node, &request.login_uid, channel);
-    let (mut messages, is_truncated) = match tokio::join!(hidden_seq, read_page(node, channel, page, *deleted_seq)) {
+    let uid = &request.login_uid;
+    let hidden_seq = history_start::hidden_seq(node, uid, channel);
+    let (mut messages, is_truncated) = match tokio::join!(hidden_seq, read_page(node, channel, uid, page, *deleted_seq))
+    {
         (Ok(hidden_seq), result) if hidden_seq <= *deleted_seq => result?,
-        (hidden_seq, _) => read_page(node, channel, page, hidden_seq?).await?,
+        (hidden_seq, _) => read_page(node, channel, uid, page, hidden_seq?).await?,
     };
     let streams = select_stream_messages(channel, &mut messages).collect();
     fill_stream_state_with(node, streams, &request.event_summary_mode, include_private).await?;
@@ -223,7 +225,8 @@ pub async fn last_message(
     let channel = resolve_query_channel(channel_id, kind, login_uid, false)?;
     let range = SeqRange { first: 1, last: 0, limit: 1, from_newest: true };
     let read = async {
-        read_visible(node, &channel, range, history_start::hidden_seq(node, login_uid, &channel).await?).await
+        read_visible(node, &channel, login_uid, range, history_start::hidden_seq(node, login_uid, &channel).await?)
+            .await
     };
     let (mut messages, _) = read.await.map_err(|err| internal_error(READ_FAILED, &err))?;
     Ok(messages.pop())
@@ -237,7 +240,7 @@ pub async fn read_oldest(
     limit: usize,
 ) -> Result<Vec<MessageResp>, NodeError> {
     let range = SeqRange { first, last: 0, limit: u64::try_from(limit).unwrap_or(u64::MAX), from_newest: false };
-    read_range(node, channel, range).await.map(|(messages, _)| messages)
+    read_range(node, channel, "", range).await.map(|(messages, _)| messages)
 }
 
 /// Reads the newest messages before a sequence (0: no bound), at most `limit`, in ascending order.
@@ -251,7 +254,7 @@ pub async fn read_newest(
         return Ok(Vec::new());
     }
     let range = SeqRange { first: 1, last: before.saturating_sub(1), limit, from_newest: true };
-    read_range(node, channel, range).await.map(|(messages, _)| messages)
+    read_range(node, channel, "", range).await.map(|(messages, _)| messages)
 }
 
 /// Returns the channel that a query names. `is_internal`: the id of a person channel is already in its stored form.
@@ -287,19 +290,20 @@ async fn last_seq(node: &dyn Node, channel: &ChannelKey) -> Result<u64, NodeErro
 async fn read_page(
     node: &dyn Node,
     channel: &ChannelKey,
+    reader: &str,
     page: PageQuery,
     hidden_seq: u32,
 ) -> Result<(Vec<MessageResp>, bool), NodeError> {
     let Some(range) = page.to_range() else { return Ok((Vec::new(), false)) };
-    let (messages, is_truncated) = read_visible(node, channel, range, hidden_seq).await?;
+    let (messages, is_truncated) = read_visible(node, channel, reader, range, hidden_seq).await?;
     let Some((before_gap, after_gap)) = page.ranges_around_gap(range, &messages) else {
         return Ok((messages, is_truncated));
     };
-    if read_visible(node, channel, before_gap, hidden_seq).await?.0.is_empty() {
+    if read_visible(node, channel, reader, before_gap, hidden_seq).await?.0.is_empty() {
         // There is no gap: the log begins or ends there.
         return Ok((messages, is_truncated));
     }
-    let (extra, is_truncated) = read_visible(node, channel, after_gap, hidden_seq).await?;
+    let (extra, is_truncated) = read_visible(node, channel, reader, after_gap, hidden_seq).await?;
     let (mut first, second) = if range.from_newest { (extra, messages) } else { (messages, extra) };
     first.extend(second);
     Ok((first, is_truncated))
@@ -308,23 +312,25 @@ async fn read_page(
 async fn read_visible(
     node: &dyn Node,
     channel: &ChannelKey,
+    reader: &str,
     range: SeqRange,
     hidden_seq: u32,
 ) -> Result<(Vec<MessageResp>, bool), NodeError> {
     match range.without_hidden(hidden_seq) {
-        Some(range) => read_range(node, channel, range).await,
+        Some(range) => read_range(node, channel, reader, range).await,
         None => Ok((Vec::new(), false)),
     }
 }
 
 /// Reads the messages of a range in ascending order. Also returns whether the response was truncated at
-/// [`memory_budget::response_bytes_max`].
+/// [`memory_budget::response_bytes_max`]. `reader`: the uid for `own_reaction`, or empty.
 ///
 /// Reads in pages, from the newest or from the oldest message on. If a page is too large for one reply, it is requested
 /// again with half the size.
 async fn read_range(
     node: &dyn Node,
     channel: &ChannelKey,
+    reader: &str,
     range: SeqRange,
 ) -> Result<(Vec<MessageResp>, bool), NodeError> {
     let mut rest = range;
@@ -352,7 +358,7 @@ async fn read_range(
         bytes = bytes.saturating_add(reply.records.len());
         let mut page = decode_messages(channel, &reply.records)?;
         if reply.has_reactions {
-            reactions::add_to_page(node, channel, &mut page).await?;
+            reactions::add_to_page(node, channel, reader, &mut page).await?;
         }
         let Some(first) = page.first().map(|m| m.message_seq) else {
             break;

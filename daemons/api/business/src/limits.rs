@@ -86,13 +86,51 @@ pub const EMOJI_BYTES_MAX: usize = 64;
 pub const MESSAGE_REACTIONS_MAX: usize = 100;
 /// Rows of reactions that the messages of one read share equally.
 pub const PAGE_REACTIONS_MAX: usize = 2_000;
-/// Pause after a notice of reactions to a channel. It is longer than a second, so that a burst of one second causes
-/// only two notices even if its last writes are slow.
-pub const REACTION_NOTICE_INTERVAL: Duration = Duration::from_millis(1_500);
-/// Channels that may be in this pause at once. Further ones get no notice.
+/// Pause after a notice of reactions or of expired messages to a channel. It is longer than a second, so that a burst
+/// of one second causes only two notices even if its last writes are slow.
+pub const NOTICE_INTERVAL: Duration = Duration::from_millis(1_500);
+/// Time for the last notices when the process stops.
+pub const NOTICE_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// Channels that may be in the pause after a notice of reactions at once. Further ones get no notice.
 pub const REACTION_NOTICE_CHANNELS_MAX: usize = 10_000;
-/// Time for the last notices of reactions when the process stops.
-pub const REACTION_NOTICE_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// Changes that a notice of reactions carries. With more, it has none.
+pub const REACTION_NOTICE_CHANGES_MAX: u32 = 20;
+/// Denied users, and also users who have deleted the message, that a notice with changes can leave out.
+pub const REACTION_NOTICE_EXCEPTIONS_MAX: u32 = 1_000;
+/// Time for reading the changes and their readers. After it, the notice has no changes.
+pub const REACTION_NOTICE_READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// Channels whose last announced reaction is remembered. In another one, devices with a cursor may fetch once.
+pub const REACTION_NOTICE_CURSORS_MAX: usize = 100_000;
+/// Channels and users in the cache of deleted chats. A full cache is emptied.
+pub const DELETED_CHATS_SIZE_MAX: usize = 200_000;
+/// Time after which the conversations of a channel's members are read again.
+pub const DELETED_CHATS_TTL: Duration = Duration::from_secs(3_600);
+/// Largest channel in that cache. In larger ones, notices of reactions have no changes.
+pub const DELETED_CHATS_MEMBERS_MAX: u64 = 100_000;
+/// Members whose conversations are read in one request.
+pub const DELETED_CHATS_PAGE_MEMBERS: u32 = 1_000;
+/// Channels that are loaded into that cache at the same time.
+pub const DELETED_CHATS_LOADS_MAX: usize = 8;
+/// Sequences in one command about expired messages. The others follow after [`NOTICE_INTERVAL`].
+pub const EXPIRY_NOTICE_SEQS_MAX: usize = 10_000;
+/// Channels to which such a command is being sent.
+pub const EXPIRY_NOTICE_CONCURRENCY: usize = 256;
+/// Attempts to send it, one in each [`NOTICE_INTERVAL`]. They outlast a failover.
+pub const EXPIRY_NOTICE_ATTEMPTS_MAX: u32 = 40;
+/// Expired messages that wait in memory for their command. Further ones wait in the journal.
+pub const EXPIRY_BACKLOG_MAX: u32 = 1_000_000;
+/// A journal entry counts as this many more messages there, which also limits the number of channels.
+pub const EXPIRY_BACKLOG_ENTRY_WEIGHT: u32 = 50;
+/// Entries in one read of the journal for expired messages.
+pub const EXPIRY_JOURNAL_ENTRIES_MAX: u32 = 500;
+/// Timeout of that long poll.
+pub const EXPIRY_JOURNAL_POLL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause after a read that has reached the end. Without it, each edit and deletion would cost a read.
+pub const EXPIRY_JOURNAL_READ_PAUSE: Duration = Duration::from_millis(100);
+/// Shortest time between two saves of a cursor of that reader, and its delay after an error.
+pub const EXPIRY_CURSOR_INTERVAL: Duration = Duration::from_secs(1);
+/// While nothing expires, that cursor is saved after this many log entries.
+pub const EXPIRY_CURSOR_STEP: u64 = 256;
 /// Number of messages on a page of a search if the request has no `limit`.
 pub const SEARCH_LIMIT_DEFAULT: u32 = 20;
 /// Largest `limit` of `/message/search`.

@@ -3,6 +3,7 @@
 //! [`diagnostics`] collects the metrics of all of them. Other nodes get this data as a [`report`].
 
 pub mod admin;
+pub mod deleted_chats;
 pub mod diagnostics;
 pub mod live_stream_state;
 pub mod owners;
@@ -26,6 +27,7 @@ use wk_types::features::LEVEL_CONVERSATIONS;
 use wk_types::{Bucket, ChannelKey, ChannelType, MessageId, Reason};
 
 use crate::limits::{CLUSTER_CALL_DEADLINE, CLUSTER_RETRY_DELAY, SEND_DEADLINE};
+use deleted_chats::{ChatDeletion, DeletedChats};
 use live_stream_state::fetch_live_stream_state;
 use owners::{OwnerError, Owners};
 use pending_events::{EventOutcome, PendingEvents};
@@ -113,6 +115,10 @@ pub trait Node: Send + Sync + 'static {
     /// Carries out a request to the cluster daemon. Use `call`, which also knows the type of the reply.
     async fn execute(&self, op: Op) -> Result<ReplyResult, NodeError>;
     fn status(&self) -> NodeStatus;
+    /// Cache that learns of each chat that is deleted through [`Self::execute`], if there is one.
+    fn deleted_chats(&self) -> Option<&DeletedChats> {
+        None
+    }
     /// Tells the owner of a channel about a change, without waiting.
     fn announce(&self, announcement: Announcement<'_>);
     /// Stores a token through the owner of the uid. Returns 200, or the reason of a refusal.
@@ -174,6 +180,7 @@ pub struct LiveNode {
     pub pending_events: PendingEvents,
     /// Refuses messages during overload.
     pub admission: SendAdmission,
+    pub deleted_chats: DeletedChats,
 }
 
 impl LiveNode {
@@ -207,10 +214,19 @@ impl std::fmt::Debug for LiveNode {
 #[tonic::async_trait]
 impl Node for LiveNode {
     async fn execute(&self, op: Op) -> Result<ReplyResult, NodeError> {
-        match Policy::of(&op).retry {
+        // Recorded before, because this call may be cancelled, and after, because a channel may be loaded meanwhile.
+        let deletions = ChatDeletion::from_op(&op);
+        self.deleted_chats.record(&deletions);
+        let result = match Policy::of(&op).retry {
             Retry::ByCaller => self.execute_with_retries(op).await,
-            Retry::ByClient | Retry::Never => Ok(self.cluster_client.execute(op).await?),
-        }
+            Retry::ByClient | Retry::Never => self.cluster_client.execute(op).await.map_err(NodeError::from),
+        };
+        self.deleted_chats.record(&deletions);
+        result
+    }
+
+    fn deleted_chats(&self) -> Option<&DeletedChats> {
+        Some(&self.deleted_chats)
     }
 
     fn status(&self) -> NodeStatus {

@@ -1,6 +1,7 @@
 //! Sets, clears and lists reactions (`docs/reference/semantics.md` §7.7).
 
-mod notifier;
+mod notices;
+mod readers;
 
 use prost::Message as _;
 use wk_link::record::StoredMessage;
@@ -13,7 +14,7 @@ use wk_types::{ChannelKey, ChannelType};
 use crate::access::to_unavailable;
 use crate::channel_log::ChannelView;
 use crate::conversations::{check_channel_fields, check_uid_field, require_chat_state_level};
-use crate::dto::{ListReactions, MessageResp, ReactRequest, Reaction};
+use crate::dto::{ListReactions, MessageResp, ReactRequest, Reaction, ReactionTotal, RequestedId};
 use crate::edits::updates_limit;
 use crate::error::{ApiError, ErrorCode};
 use crate::history_start;
@@ -23,7 +24,7 @@ use crate::message_ids::{find_record, message_not_found};
 use crate::node::queries::channel_ref;
 use crate::node::{Node, NodeError};
 
-pub use notifier::ReactionNotifier;
+pub use notices::ReactionNotifier;
 
 const WRITE_FAILED: &str = "the reaction may not be stored: repeat the request";
 const READ_FAILED: &str = "the reactions cannot be read now: repeat the request";
@@ -32,6 +33,7 @@ const READ_FAILED: &str = "the reactions cannot be read now: repeat the request"
 #[derive(Debug)]
 pub struct ReactionChange<'a> {
     request: &'a ReactRequest,
+    message_id: RequestedId,
     emoji: &'a str,
 }
 
@@ -39,7 +41,8 @@ impl<'a> ReactionChange<'a> {
     pub fn new(request: &'a ReactRequest) -> Result<Self, ApiError> {
         check_uid_field("login_uid", &request.login_uid)?;
         check_channel_fields(&request.channel_id, request.channel_type)?;
-        if request.message_id.literal <= 0 {
+        let message_id = request.message_idstr.unwrap_or(request.message_id);
+        if message_id.literal <= 0 {
             return Err(ApiError::bad_request("message_id: expected the id of a message"));
         }
         let Some(emoji) = request.emoji.as_deref().filter(|emoji| is_valid_emoji(emoji)) else {
@@ -49,7 +52,7 @@ impl<'a> ReactionChange<'a> {
             );
             return Err(ApiError::Refused(text.into()));
         };
-        Ok(Self { request, emoji })
+        Ok(Self { request, message_id, emoji })
     }
 
     pub fn is_clear(&self) -> bool {
@@ -68,10 +71,10 @@ impl<'a> ReactionChange<'a> {
         notifier: &ReactionNotifier,
         view: &ChannelView,
     ) -> Result<Reaction, ApiError> {
-        let ReactRequest { login_uid: uid, channel_id, channel_type, message_id, .. } = self.request;
+        let ReactRequest { login_uid: uid, channel_id, channel_type, .. } = self.request;
         require_chat_state_level(node, "/message/react")?;
         let (records, first_seq) = tokio::try_join!(
-            find_record(node, &view.channel, *message_id, WRITE_FAILED),
+            find_record(node, &view.channel, self.message_id, WRITE_FAILED),
             first_visible_seq(node, uid, view)
         )?;
         let to_api_error = to_unavailable(WRITE_FAILED);
@@ -87,9 +90,9 @@ impl<'a> ReactionChange<'a> {
         let reply =
             node.call(pb::ReactRequest { channel: Some(channel_ref(&view.channel)), reaction: Some(reaction) }).await;
         // An unchanged reaction gets a notice too, because this may be the retry of a request that has notified nobody.
-        let has_row = |reply: &pb::ReactReply| reply.reaction.as_ref().is_some_and(|stored| stored.seq != 0);
-        if reply.as_ref().ok().is_none_or(has_row) {
-            notifier.schedule(&view.channel);
+        let seq = reply.as_ref().ok().map(|reply| reply.reaction.as_ref().map_or(0, |stored| stored.seq));
+        if seq != Some(0) {
+            notifier.schedule(&view.channel, seq);
         }
         let stored = reply.map_err(to_api_error)?.reaction;
         let Some(stored) = stored else {
@@ -138,12 +141,8 @@ pub async fn list(node: &dyn Node, request: &ListReactions, view: &ChannelView) 
             query.after_seq = next_seq;
             continue;
         }
-        let mut reactions = Vec::with_capacity(page.reactions.len());
-        for stored in page.reactions {
-            let seq = stored.seq;
-            reactions.push(Reaction { seq, ..Reaction::new(&request.channel_id, request.channel_type, stored) });
-        }
-        return Ok(reactions);
+        let to_row = |stored| Reaction::with_cursor(&request.channel_id, request.channel_type, stored);
+        return Ok(page.reactions.into_iter().map(to_row).collect());
     }
 }
 
@@ -153,10 +152,11 @@ async fn first_visible_seq(node: &dyn Node, uid: &str, view: &ChannelView) -> Re
     Ok(u64::from(hidden_seq.max(view.deleted_seq)) + 1)
 }
 
-/// Adds the reactions to consecutive messages in ascending order.
+/// Adds the reactions and their totals to consecutive messages in ascending order. `reader` may be empty.
 pub(crate) async fn add_to_page(
     node: &dyn Node,
     channel: &ChannelKey,
+    reader: &str,
     page: &mut [MessageResp],
 ) -> Result<(), NodeError> {
     let Some(first) = page.first() else { return Ok(()) };
@@ -166,13 +166,20 @@ pub(crate) async fn add_to_page(
         first_message_seq: first.message_seq,
         last_message_seq: last.message_seq,
         limit: u32::try_from((PAGE_REACTIONS_MAX / page.len()).min(MESSAGE_REACTIONS_MAX)).unwrap_or(0),
-        ..pb::MessageReactionsRequest::default()
+        with_totals: true,
+        uid: reader.to_owned(),
     };
     let reply = memory_budget::read(|| node.call(request.clone()), pb::MessageReactionsReply::encoded_len).await?;
     for stored in reply.reactions {
         if let Ok(index) = page.binary_search_by_key(&stored.message_seq, |message| message.message_seq) {
             let message = &mut page[index];
             message.reactions.push(Reaction::new(&message.channel_id, message.channel_type, stored));
+        }
+    }
+    for totals in reply.totals {
+        if let Ok(index) = page.binary_search_by_key(&totals.message_seq, |message| message.message_seq) {
+            page[index].reaction_totals = totals.counts.into_iter().map(ReactionTotal::from).collect();
+            page[index].own_reaction = totals.own_emoji;
         }
     }
     for message in page {

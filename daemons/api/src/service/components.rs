@@ -130,6 +130,7 @@ impl Components {
             links,
             pending_sends,
             pending_events,
+            deleted_chats: Default::default(),
         });
         let api = Api::from(ApiState {
             member_puller: pull_worker.as_ref().map(|pull_worker| pull_worker.on_read_puller(Arc::clone(&node))),

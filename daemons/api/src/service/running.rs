@@ -22,8 +22,8 @@ pub(super) struct RunningTasks {
     pub(super) webhooks: Option<PreparedWebhooks>,
     pub(super) webhooks_stop: CancellationToken,
     pub(super) webhooks_tasks: TaskTracker,
-    /// Stops the calls to backends (notices, the hook and the datasource), and the notices of reactions. Cancelled
-    /// after the workers have drained.
+    /// Stops the calls to backends (notices, the hook and the datasource), and the commands to online members.
+    /// Cancelled after the workers have drained.
     pub(super) backends_stop: CancellationToken,
     pub(super) backends_tasks: TaskTracker,
 }

@@ -11,6 +11,7 @@ use wk_business::fault_injection::InjectedBug;
 use wk_business::metrics::EndpointMetrics;
 use wk_business::node::owners::Owners;
 use wk_business::operators::generated_files;
+use wk_business::sync_commands::expiry::announce_expired;
 use wk_journal::ConsumerRegistry;
 use wk_lifecycle::{Context, Exit, Failure, OrExit as _};
 use wk_manager::alerts::ProblemSource;
@@ -62,10 +63,7 @@ pub(super) async fn start(
     let idle_streams_task = end_idle_streams(Arc::clone(&components.api.node), context.config().channel.stream_timeout);
     let background_stop = components.background_stop.clone();
     components.tasks.spawn(async move { background_stop.run_until_cancelled(idle_streams_task).await });
-    let reaction_notifier = components.api.reaction_notifier.clone();
-    running
-        .backends_tasks
-        .spawn(reaction_notifier.run(Arc::clone(&components.api.node), running.backends_stop.clone()));
+    start_notices(components, running);
     let webhook_config = &components.config.webhook;
     let endpoints = webhook_config.endpoints.iter().map(|endpoint| Endpoint::open(endpoint, &components.metrics));
     let endpoints: Vec<_> = endpoints.collect::<Result<_, _>>().or_exit(Exit::BadConfig)?;
@@ -115,6 +113,15 @@ pub(super) async fn start(
         follower.close_ports();
     }
     Ok(())
+}
+
+/// Starts the tasks that tell online members of reactions and of expired messages.
+fn start_notices(components: &Components, running: &RunningTasks) {
+    let node = &components.api.node;
+    let stop = running.backends_stop.clone();
+    running.backends_tasks.spawn(components.api.reaction_notifier.clone().run(Arc::clone(node), stop.clone()));
+    let expiry_task = Box::pin(announce_expired(Arc::clone(node)));
+    running.backends_tasks.spawn(async move { stop.run_until_cancelled(expiry_task).await });
 }
 
 /// Waits until the cluster answers a lookup. If that row is damaged, others can still be served.

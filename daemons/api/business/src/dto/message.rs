@@ -7,7 +7,7 @@ use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1::MessageChange;
 use wk_types::{ChannelType, SYSTEM_UID};
 
-use super::{Reaction, Status, StreamFields};
+use super::{Reaction, ReactionTotal, Status, StreamFields};
 
 /// Header flags, 0 or 1 each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, utoipa::ToSchema)]
@@ -68,6 +68,12 @@ pub struct MessageResp {
     /// True if `reactions` may be incomplete, because the message has many. `/channel/reactions` lists them all.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub more_reactions: bool,
+    /// The 20 most used emoji of all reactions, the most used first. Only histories have them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub reaction_totals: Vec<ReactionTotal>,
+    /// Reaction of `login_uid`. Only histories have it. Missing if there is none.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub own_reaction: String,
     /// Whether a client sent the message, and not a backend.
     #[serde(skip)]
     pub is_from_client: bool,
@@ -122,6 +128,8 @@ impl MessageResp {
             updated_at_ms: stored.last_edit.map(|last_edit| last_edit.time_ms),
             reactions: Vec::new(),
             more_reactions: false,
+            reaction_totals: Vec::new(),
+            own_reaction: String::new(),
             is_from_client: message.client_seq != 0,
             change: stored.last_edit.map(|last_edit| last_edit.change).unwrap_or_default(),
         }

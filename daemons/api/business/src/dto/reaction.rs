@@ -25,6 +25,8 @@ request! {
         /// several messages.
         #[schema(value_type = String, min_length = 1)]
         message_id: RequestedId,
+        /// The message id under the name that it has in responses. It takes precedence over `message_id`.
+        message_idstr: Option<RequestedId>,
         /// Required. An emoji or the name of one, of at most 64 bytes. It replaces the user's earlier reaction to this
         /// message. An empty text clears that reaction.
         emoji: Option<String>,
@@ -70,8 +72,8 @@ pub struct Reaction {
     pub name: String,
     /// Empty if the reaction was cleared.
     pub emoji: String,
-    /// Cursor for `/channel/reactions`. It is 0 in all other responses, so that a client which stores them does not
-    /// advance its cursor past unseen changes.
+    /// Cursor for `/channel/reactions`. It is 0 in the responses of other routes, so that a client which stores them
+    /// does not advance its cursor past unseen changes.
     pub seq: u64,
     /// 1: the reaction was cleared.
     pub is_deleted: u8,
@@ -79,7 +81,27 @@ pub struct Reaction {
     pub created_at: String,
 }
 
+/// The number of users who have reacted to a message with one emoji.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+pub struct ReactionTotal {
+    /// An emoji or the name of one.
+    pub emoji: String,
+    /// Number of users.
+    pub count: u32,
+}
+
+impl From<pb::EmojiCount> for ReactionTotal {
+    fn from(pb::EmojiCount { emoji, count }: pb::EmojiCount) -> Self {
+        Self { emoji, count }
+    }
+}
+
 impl Reaction {
+    /// Converts a stored reaction for a complete list of changes.
+    pub(crate) fn with_cursor(channel_id: &str, channel_type: u8, stored: pb::Reaction) -> Self {
+        Self { seq: stored.seq, ..Self::new(channel_id, channel_type, stored) }
+    }
+
     /// Converts a stored reaction, without its cursor.
     pub(crate) fn new(channel_id: &str, channel_type: u8, stored: pb::Reaction) -> Self {
         Self {

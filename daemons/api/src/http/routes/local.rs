@@ -129,10 +129,12 @@ mod tests {
     #[tokio::test]
     async fn routes_that_need_the_serving_node_are_forwarded() {
         let local = enabled_routes();
-        for path in ["/message/send", "/messages", "/conversations/delete", "/user/token"] {
+        for path in ["/message/send", "/messages", "/conversations/clearUnread", "/user/token"] {
             assert_eq!(answer(&local, Port::Http, path, "").await, "business", "{path}");
         }
-        for path in ["/message/update", "/messages/delete", "/channel/info", "/user/ban", "/route"] {
+        for path in
+            ["/message/update", "/messages/delete", "/conversations/delete", "/channel/info", "/user/ban", "/route"]
+        {
             assert_eq!(answer(&local, Port::Http, path, "").await, "forwarded", "{path}");
         }
         assert_eq!(answer(&local, Port::Clients, "/message/sync", "").await, "clients");

@@ -121,7 +121,8 @@ pub(super) static ROUTES: &[(Handler, RoutePolicy)] = route_table! {
     conversation::channels             => Any,     Pool,        Idempotent, No,  Backends;
     conversation::clear_unread         => Any,     InlineFirst, Idempotent, No,  Clients(clear_unread);
     conversation::set_unread           => Any,     InlineFirst, UnlessMark, No,  Clients(set_unread);
-    conversation::delete               => Any,     InlineFirst, Idempotent, No,  Clients(delete_conversation);
+    // The process that sends the notices of reactions must know who has deleted a chat.
+    conversation::delete               => Serving, InlineFirst, Idempotent, No,  Clients(delete_conversation);
     conversation::change_settings      => Any,     InlineFirst, Idempotent, No,  Clients(change_settings);
     conversation::list_settings        => Any,     InlineFirst, Idempotent, No,  ClientList(list_settings);
     conversation::unread_totals        => Any,     InlineFirst, Idempotent, No,  Backends;

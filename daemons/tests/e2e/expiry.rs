@@ -1,6 +1,8 @@
 //! Disappearing messages. The model test of chats combines them with all other changes, and `wrong_clock` has the tests
 //! with wrong clocks.
 
+mod notices;
+
 use std::path::Path;
 
 use anyhow::Context as _;

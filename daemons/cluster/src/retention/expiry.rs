@@ -134,13 +134,15 @@ impl Expirer {
         let schedule = shards.expiry_schedule();
         let mut scans = GroupScans::default();
         loop {
-            let mut pause = Duration::MAX;
-            match self.overdue.leadership(placement.shard) {
-                None => {}
+            let pause = match self.overdue.leadership(placement.shard) {
+                None => Duration::MAX,
                 // Without a lease, the index may lack messages of the previous leader.
                 Some(leadership) if !leadership.is_caught_up && !shards.has_lease(placement.group) => {
-                    if leadership.since.elapsed() < ExpiryWait::Read.limit() && !shards.is_stopped(placement.group) {
-                        pause = LEADER_POLL_INTERVAL;
+                    let holds_reads = leadership.since.elapsed() < ExpiryWait::Read.limit();
+                    if holds_reads && !shards.is_stopped(placement.group) {
+                        LEADER_POLL_INTERVAL
+                    } else {
+                        Duration::MAX
                     }
                 }
                 Some(leadership) => {
@@ -156,9 +158,9 @@ impl Expirer {
                     }
                     let next_ms = placement.buckets().map(|bucket| schedule.next_ms(bucket)).min().unwrap_or(0);
                     let until_due_ms = u64::try_from(next_ms.saturating_sub(unix_ms())).unwrap_or(0);
-                    pause = Duration::from_millis(until_due_ms).max(EXPIRY_BATCH_INTERVAL);
+                    Duration::from_millis(until_due_ms).max(EXPIRY_BATCH_INTERVAL)
                 }
-            }
+            };
             let pause = pause.min(until_next_tick(EXPIRY_POLL_INTERVAL));
             // Both outcomes lead to the next round.
             timeout(pause, self.overdue.wait_for_new_leadership(placement.shard)).await.ok();

@@ -6,6 +6,7 @@
 //! files with many removed messages. [`safeguards`] protects messages that no limit may remove. [`Expirer`] deletes
 //! single messages when their field `expire` has passed. Description for operators: `docs/operate/retention.md`.
 
+mod count_backfill;
 mod expiry;
 pub mod plan;
 mod removal;
@@ -26,6 +27,7 @@ use wk_types::channel::strip_cmd_suffix;
 
 use crate::config::{RetentionLimits, RetentionSettings};
 
+pub use count_backfill::backfill_counts;
 pub use expiry::Expirer;
 pub use removal::Remover;
 pub use sweeper::Sweeper;

@@ -16,6 +16,7 @@ use wk_backup::{LostFile, SalvageReport};
 use wk_cluster_peer::Identity;
 use wk_cluster_state::cluster::{ClusterLayout, Members};
 use wk_cluster_state::group::{all_groups, channel_group_id};
+use wk_cluster_state::messages::counts;
 use wk_cluster_state::messages::newest_id::scan_newest_id;
 use wk_os::clock::unix_ms;
 use wk_os::error::error_chain;
@@ -109,6 +110,7 @@ pub fn salvage_node(args: &SalvageArgs, on_progress: &mut dyn FnMut(u64)) -> Res
     for group in all_groups(shard_count) {
         report.lost_entries += wk_raft::replay_log(&log, group, &mut *new_machine(group), OnGap::Skip)?;
     }
+    counts::reset(&state)?;
     state.flush()?;
     let members = Members::load(&state)?;
     let is_elsewhere =
@@ -179,6 +181,7 @@ pub(crate) fn is_interrupted(dir: &Path) -> bool {
 /// Makes the rows of a restored state consistent, and logs which messages are missing. Blocking.
 pub(crate) fn reconcile_restored(state: &DataDb, shard_count: u16) -> Result<(), StoreError> {
     let report = rows::reconcile(state, shard_count)?;
+    counts::reset(state)?;
     for channel in &report.channels {
         tracing::warn!(channel = channel.id, kind = channel.kind, sequences = ?channel.missing, "messages are lost");
     }

@@ -64,9 +64,18 @@ pub const READ_POSITIONS_CHANNELS_MAX: usize = 64;
 pub const READ_POSITIONS_MEMBERS_MAX: usize = 1_000_000;
 /// Maximum number of rows in one read or scan.
 pub const ROWS_PER_READ_MAX: u32 = 10_000;
-/// Maximum number of deletions, and of runs of messages without the red dot, that are subtracted from an unread count,
-/// the newest ones first. Older ones still count as unread.
+/// Maximum number of deletions, and of runs of messages without the red dot, that are subtracted from an unread count
+/// of a channel whose counts are not complete yet, the newest ones first. Also bounds a search for a mention.
 pub const UNREAD_INDEX_ROWS_MAX: usize = 20_000;
+/// Maximum number of reactions that one request adds up in a channel whose counts are not complete yet. Further
+/// messages get no totals.
+pub const UNCOUNTED_REACTIONS_MAX: usize = 200_000;
+/// Number of rows that the backfill of counts reads for one log entry.
+pub const COUNT_BACKFILL_ROWS: usize = 2_000;
+/// Pause between two checks whether a group that this node leads needs that backfill.
+pub const COUNT_BACKFILL_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// A search for a mention that meets this many deleted rows continues only where the channel has messages.
+pub const DELETED_MENTIONS_MAX: u64 = 256;
 /// Maximum number of ranges of commands that a conversation skips. Above it, the commands between the two oldest ranges
 /// are dropped.
 /// INVARIANT: the state machine uses this limit and the next one, so they must be the same on all nodes.

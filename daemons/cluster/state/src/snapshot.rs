@@ -46,6 +46,7 @@ impl GroupKind {
             SysKind::RemovedSeqMax,
             SysKind::Restores,
             SysKind::RefusedIdMax,
+            SysKind::Counts,
         ] {
             let key = keys::sys(kind, placement.group);
             ranges.push((Cf::Sys, key.to_vec(), keys::prefix_end(&key)));

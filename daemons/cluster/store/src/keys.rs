@@ -196,6 +196,37 @@ pub fn idx_reaction_change(bucket: Bucket, channel: ChannelNumber, reaction_seq:
     key
 }
 
+/// Key of the row with the most used emoji of the message `seq`, if `emoji` is empty. Otherwise the key of the total of
+/// an emoji that is not among them.
+pub fn idx_reaction_total(bucket: Bucket, channel: ChannelNumber, seq: u64, emoji: &str) -> Vec<u8> {
+    let mut prefix = [0; 19];
+    Writer(&mut prefix).idx(bucket, IdxKind::ReactionTotal).u64(channel.0).u64(seq);
+    [&prefix, emoji.as_bytes()].concat()
+}
+
+/// Key of the bitmaps of missing and silent sequence numbers. `seq`: the last sequence number that they cover.
+pub fn idx_seq_leaf(bucket: Bucket, channel: ChannelNumber, seq: u64) -> [u8; 19] {
+    let mut key = [0; 19];
+    Writer(&mut key).idx(bucket, IdxKind::SeqLeaf).u64(channel.0).u64(seq);
+    key
+}
+
+/// Key of the counts of several [`idx_seq_leaf`] rows. `seq`: the last sequence number that they cover.
+pub fn idx_seq_parent(bucket: Bucket, channel: ChannelNumber, seq: u64) -> [u8; 19] {
+    let mut key = [0; 19];
+    Writer(&mut key).idx(bucket, IdxKind::SeqParent).u64(channel.0).u64(seq);
+    key
+}
+
+/// Prefixes of a bucket's [`idx_seq_leaf`], [`idx_seq_parent`] and [`idx_reaction_total`] rows.
+pub fn idx_count_prefixes(bucket: Bucket) -> [[u8; 3]; 3] {
+    [IdxKind::SeqLeaf, IdxKind::SeqParent, IdxKind::ReactionTotal].map(|kind| {
+        let mut key = [0; 3];
+        Writer(&mut key).idx(bucket, kind);
+        key
+    })
+}
+
 /// Key of the index row for a message with `expire`. `deadline_ms` is in ms since 1970. The value names the channel.
 pub fn idx_expiry(bucket: Bucket, deadline_ms: i64, channel: ChannelNumber, seq: u64) -> [u8; 27] {
     let mut key = [0; 27];
@@ -218,7 +249,7 @@ pub fn idx_refusal(bucket: Bucket, table_index: u16) -> [u8; 5] {
 }
 
 /// Prefixes of all index rows of a channel, except those by message id and by expiry.
-pub fn idx_channel_prefixes(bucket: Bucket, channel: ChannelNumber) -> [[u8; 11]; 9] {
+pub fn idx_channel_prefixes(bucket: Bucket, channel: ChannelNumber) -> [[u8; 11]; 12] {
     let kinds = [
         IdxKind::ClientMsgNo,
         IdxKind::SenderSeq,
@@ -229,6 +260,9 @@ pub fn idx_channel_prefixes(bucket: Bucket, channel: ChannelNumber) -> [[u8; 11]
         IdxKind::MentionTargets,
         IdxKind::Reaction,
         IdxKind::ReactionChange,
+        IdxKind::ReactionTotal,
+        IdxKind::SeqLeaf,
+        IdxKind::SeqParent,
     ];
     kinds.map(|kind| {
         let mut key = [0; 11];
@@ -258,6 +292,7 @@ pub(crate) fn indexed_message(key: &[u8], value: &[u8]) -> Option<MessageRef> {
         | IdxKey::SilentRun { bucket, channel, seq }
         | IdxKey::Mention { bucket, channel, seq, .. }
         | IdxKey::Reaction { bucket, channel, seq, .. }
+        | IdxKey::Counts { bucket, channel, seq }
         | IdxKey::Expiry { bucket, channel, seq, .. }
         | IdxKey::MentionTargets { bucket, channel, seq } => (bucket, channel, seq),
         IdxKey::SenderSeq { .. } => return None,
@@ -311,6 +346,8 @@ pub enum IdxKey {
     Reaction { bucket: Bucket, channel: ChannelNumber, seq: u64, uid_hash: u64 },
     /// See [`idx_reaction_change`].
     ReactionChange { bucket: Bucket, channel: ChannelNumber, reaction_seq: u64 },
+    /// See [`idx_count_prefixes`]. `seq`: the last sequence number that the row covers.
+    Counts { bucket: Bucket, channel: ChannelNumber, seq: u64 },
     /// See [`idx_expiry`].
     Expiry { bucket: Bucket, deadline_ms: i64, channel: ChannelNumber, seq: u64 },
     /// Edited messages by the time of their last edit.
@@ -359,6 +396,10 @@ pub fn idx_decode(key: &[u8]) -> Option<IdxKey> {
         },
         IdxKind::Edited => {
             IdxKey::Edited { bucket, channel: ChannelNumber(key.u64()?), time_ms: key.u64()?.cast_signed() }
+        }
+        IdxKind::SeqLeaf | IdxKind::SeqParent | IdxKind::ReactionTotal => {
+            // An emoji may follow.
+            return Some(IdxKey::Counts { bucket, channel: ChannelNumber(key.u64()?), seq: key.u64()? });
         }
         IdxKind::Refusal | IdxKind::ExpiryBackfilled => return None,
     };

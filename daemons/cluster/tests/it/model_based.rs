@@ -2,6 +2,7 @@
 //! model. Each run generates a few hundred new scenarios; set `PROPTEST_CASES=10000` for more.
 
 mod conversation_model;
+mod counts;
 mod edits;
 mod harness;
 mod imports;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use wk_cluster::config::Config;
 use wk_cluster_state::cluster::Members;
+use wk_cluster_state::messages::read::read_channel;
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Code;
@@ -251,20 +252,78 @@ async fn release_0_4_data_opens_and_continues() {
     node.close().await;
 }
 
-/// This node was the only one that remained of its cluster.
+/// Heads after each sequence, and reactions, of the group with deleted and silent messages.
+async fn read_club(client: &mut Client) -> (Vec<pb::Head>, pb::MessageReactionsReply) {
+    let channel = Some(group_channel("club"));
+    let mut heads = Vec::new();
+    for (after_seq, red_dot_only) in (0..12).flat_map(|seq| [(seq, false), (seq, true)]) {
+        let newest_count = after_seq;
+        let query =
+            pb::HeadQuery { channel: channel.clone(), after_seq, newest_count, red_dot_only, ..Default::default() };
+        heads.push(client.lookup(Kind::Head(query)).await.head.expect("a head"));
+    }
+    let request = pb::MessageReactionsRequest {
+        channel,
+        last_message_seq: 99,
+        limit: 99,
+        with_totals: true,
+        uid: "noa".into(),
+        ..Default::default()
+    };
+    let Ok(ReplyResult::MessageReactions(reactions)) = client.call(Op::MessageReactions(request)).await else {
+        unreachable!("no reactions")
+    };
+    (heads, reactions)
+}
+
+#[tokio::test]
+async fn release_0_6_data_gives_the_same_counts_after_the_backfill() {
+    let dir = tempfile::tempdir().unwrap();
+    copy_dir(&Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/folder/v2-features-10"), dir.path());
+    let config = Config { node: wk_types::NodeId(251), ..node_config(dir.path(), 16) };
+    let old_config = Config { feature_raise_delay: Duration::from_secs(3600), ..config.clone() };
+    let node = Node::open_with(dir.path(), &old_config).await.unwrap();
+    assert_eq!(node.features(), features::LEVEL_CHAT_STATE);
+    let before = read_club(&mut Client::connect(&node.socket).await).await;
+    assert!(before.0[1].missing_count > before.0[0].missing_count, "some messages are silent");
+    let totals = &before.1.totals[0];
+    assert_eq!((totals.message_seq, totals.counts.len(), totals.own_emoji.as_str()), (1, 3, "👍"));
+    node.close().await;
+
+    let node = Node::open_with(dir.path(), &config).await.unwrap();
+    let has_counts = || read_channel(node.engine().db(), &group_channel("club")).unwrap().1.unwrap().has_counts;
+    wk_testkit::wait_until("the backfill", async || Ok(has_counts().then_some(()))).await.unwrap();
+    assert_eq!(read_club(&mut Client::connect(&node.socket).await).await, before);
+    node.close().await;
+}
+
 #[tokio::test]
 async fn release_0_4_member_keeps_its_cluster() {
-    let dir = tempfile::tempdir().unwrap();
-    let stored = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/folder/v2-features-8-member");
+    check_last_member("v2-features-8-member").await;
+}
+
+#[tokio::test]
+async fn release_0_6_member_keeps_its_cluster() {
+    check_last_member("v2-features-10-member").await;
+}
+
+/// This node was the only one that remained of its cluster.
+async fn check_last_member(folder: &str) {
+    let dir = tempfile::tempdir().expect("a step of the test");
+    let stored = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/folder").join(folder);
     copy_dir(&stored, &dir.path().join("data"));
     let daemon =
         Daemon::start(dir.path(), "cluster: {nodeId: 251, addr: 'tcp://127.0.0.1:0', token: sixteen letters.}");
     let mut client = Client::connect(&daemon.socket).await;
-    client.append(append_request(&[("new", vec![TestMessage::new(1, "ann", "", b"new")])])).await.unwrap();
+    client
+        .append(append_request(&[("new", vec![TestMessage::new(1, "ann", "", b"new")])]))
+        .await
+        .expect("a step of the test");
     drop(client);
     assert_eq!(daemon.stop().await, 0);
-    let state = DataDb::open_read_only(&dir.path().join("data/cluster/data"), &Options::default()).unwrap();
-    let members = Members::load(&state).unwrap();
+    let state =
+        DataDb::open_read_only(&dir.path().join("data/cluster/data"), &Options::default()).expect("a step of the test");
+    let members = Members::load(&state).expect("a step of the test");
     assert_eq!(members.voters(), [wk_types::NodeId(251)]);
     assert!(members.is_removed(wk_types::NodeId(252)));
 }

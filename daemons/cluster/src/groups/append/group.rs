@@ -11,12 +11,12 @@ use tokio_util::sync::CancellationToken;
 use wk_cluster_state::cluster::ClusterState;
 use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::group::GroupPlacement;
-use wk_cluster_state::messages::command::{BASE_VERSION, CHAT_STATE_VERSION, TRACK_SENDERS_VERSION};
+use wk_cluster_state::messages::command::{BASE_VERSION, CHAT_STATE_VERSION, COUNTS_VERSION, TRACK_SENDERS_VERSION};
 use wk_cluster_state::messages::response::ChannelResult;
 use wk_link::codec::Reader;
 use wk_os::clock::unix_ms;
 use wk_raft::{AppliedProposal, Group, ProposeError};
-use wk_types::features::{LEVEL_CHAT_STATE, LEVEL_CONVERSATIONS};
+use wk_types::features::{LEVEL_CHAT_STATE, LEVEL_CONVERSATIONS, LEVEL_COUNTS};
 
 use super::pending::PendingAppend;
 use super::queue::{Item, PreparedEntry, Queue, ReplyTo};
@@ -242,6 +242,7 @@ impl ChannelGroup {
 
     fn next_entry(&self) -> Option<PreparedEntry> {
         let version = match self.cluster_state.feature_level() {
+            LEVEL_COUNTS.. => COUNTS_VERSION,
             LEVEL_CHAT_STATE.. => CHAT_STATE_VERSION,
             LEVEL_CONVERSATIONS.. => TRACK_SENDERS_VERSION,
             _ => BASE_VERSION,

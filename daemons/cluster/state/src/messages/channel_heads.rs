@@ -6,9 +6,11 @@ use wk_store::{Cf, ChannelNumber, DataDb, Direction, StoreError, keys};
 use wk_types::Bucket;
 
 use super::message_log::{MessageLog, decode_message, id_time_ms};
-use super::read::{SeqRange, read_channel, read_newest, row_key};
+use super::read::{read_channel, read_newest, row_key};
 use super::rows::{ChannelRow, decode_seq, len_u32, seq_u32};
-use super::{mentions, tombstones, unread};
+use super::seq_range::SeqRange;
+use super::unread::UnreadCounter;
+use super::{mentions, tombstones};
 use crate::error::RequestRefusal;
 use crate::limits::{RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX};
 
@@ -53,11 +55,11 @@ pub(crate) struct UnreadQuery {
     pub(crate) red_dot_only: bool,
 }
 
-pub(crate) fn count_unread(log: &MessageLog<'_>, query: UnreadQuery) -> Result<u32, StoreError> {
+pub(crate) fn count_unread(counter: &mut UnreadCounter<'_>, query: UnreadQuery) -> Result<u32, StoreError> {
+    let log = counter.log();
     let last_sent_seq = last_seq_of_sender(log.db, log.bucket, &log.row, query.uid_hash)?;
-    let floor = u64::from(unread_floor(&log.row, query.after_seq, last_sent_seq, query.marked_seq));
-    let excluded = unread::count_excluded(log, floor + 1, query.red_dot_only)?;
-    Ok(seq_u32(log.row.last_seq.saturating_sub(floor + excluded)))
+    let floor = unread_floor(&log.row, query.after_seq, last_sent_seq, query.marked_seq);
+    counter.count_messages(u64::from(floor) + 1).map(seq_u32)
 }
 
 /// Sequence up to which no message is unread. Writing counts as reading, unless the chat was marked as unread since.
@@ -81,10 +83,11 @@ fn build_head(db: &DataDb, bucket: Bucket, row: &ChannelRow, query: &pb::HeadQue
     let log = MessageLog { db, bucket, row: *row };
     let count_after_seq =
         unread_floor(row, query.count_after_seq.unwrap_or(query.after_seq), last_sent_seq, query.marked_seq);
-    let missing_count = unread::count_excluded(&log, u64::from(count_after_seq) + 1, query.red_dot_only)?;
+    let mut counter = UnreadCounter::new(&log, query.red_dot_only);
+    let missing_count = counter.count_excluded(u64::from(count_after_seq) + 1)?;
     let newest_start_seq = match query.newest_count.into() {
         0 => 0,
-        count if query.red_dot_only => unread::first_seq_of_newest(&log, count)?,
+        count if query.red_dot_only => counter.first_seq_of_newest(count)?,
         count => tombstones::first_seq_of_newest_with_deleted(db, bucket, row, count)?,
     };
     let activity = ChannelActivity::read(&log)?;
@@ -189,12 +192,8 @@ pub(crate) fn recent_for_channel(
     };
     let mut recent =
         pb::RecentMessages { head: Some(build_head(db, bucket, &row, query)?), ..pb::RecentMessages::default() };
-    let seq_range = SeqRange {
-        bucket,
-        channel_number: row.channel_number,
-        first: row.first_seq.max(u64::from(query.after_seq) + 1),
-        last: row.last_seq.min(query.up_to_seq.map_or(u64::MAX, u64::from)),
-    };
+    let seq_range =
+        SeqRange::new(bucket, &row, u64::from(query.after_seq) + 1, query.up_to_seq.map_or(u64::MAX, u64::from));
     if limit > 0 && seq_range.first <= seq_range.last {
         let (count, records) = read_newest(db, &seq_range, usize::try_from(limit).unwrap_or(usize::MAX))?;
         (recent.count, recent.records) = (len_u32(count), records);

@@ -8,6 +8,7 @@ use wk_link::codec::{Body, DecodeError, Reader, put_text};
 use wk_link::impl_body;
 use wk_proto::cluster::v1::MessageChange;
 
+use super::counts::backfill::CountBackfill;
 use super::expiry_index::ExpiryIndexChange;
 
 /// Version of commands and responses. A state machine stops at a command of a newer version: if it skipped the command,
@@ -30,6 +31,9 @@ pub const RECOVERY_VERSION: u8 = 7;
 /// index messages without the red dot, and removals record their time. Used only after the cluster has enabled the
 /// feature.
 pub const CHAT_STATE_VERSION: u8 = 8;
+/// Version of appends and backfills that switch on the [counts](super::counts) of their group. Used only after the
+/// cluster has enabled the feature.
+pub const COUNTS_VERSION: u8 = 9;
 /// Size of the header before the body. Unit: bytes.
 pub const HEADER_BYTES: usize = 10;
 
@@ -46,6 +50,7 @@ const KIND_RECORD_RECOVERY: u8 = 10;
 const KIND_REACT: u8 = 11;
 const KIND_ERASE_REACTIONS: u8 = 12;
 const KIND_EXPIRY_INDEX: u8 = 13;
+const KIND_COUNT_BACKFILL: u8 = 14;
 
 /// A decoded command.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -83,6 +88,7 @@ pub enum Command<'a> {
     /// Removes reactions of a user.
     EraseReactions(EraseReactions<'a>),
     ChangeExpiryIndex(ExpiryIndexChange),
+    BackfillCounts(CountBackfill),
     /// Records that a majority of the nodes has lost messages, see [`super::restore_gap::RestoreHistory::record_loss`].
     RecordLoss {
         /// Time at which a node noticed it. Unit: ms since 1970.
@@ -267,8 +273,8 @@ pub enum CommandError {
     Malformed,
 }
 
-/// Begins an append command of [`BASE_VERSION`], [`TRACK_SENDERS_VERSION`] or [`CHAT_STATE_VERSION`]. The caller adds
-/// the frames.
+/// Begins an append command of [`BASE_VERSION`], [`TRACK_SENDERS_VERSION`], [`CHAT_STATE_VERSION`] or
+/// [`COUNTS_VERSION`]. The caller adds the frames.
 pub fn begin_append(version: u8, now_ms: i64, capacity: usize) -> BytesMut {
     let mut out = BytesMut::with_capacity(HEADER_BYTES + capacity);
     put_header(&mut out, version, KIND_APPEND, now_ms);
@@ -313,6 +319,16 @@ pub fn with_chat_state(command: &[u8], now_ms: i64) -> Bytes {
 pub(super) fn chat_state_time_ms(command: &[u8]) -> Option<i64> {
     let [version, _, time @ ..] = *command.first_chunk::<HEADER_BYTES>()?;
     if version >= CHAT_STATE_VERSION { Some(i64::from_le_bytes(time)) } else { None }
+}
+
+/// Whether a command has [`COUNTS_VERSION`] or a later one.
+pub(super) fn enables_counts(command: &[u8]) -> bool {
+    command.first().is_some_and(|version| *version >= COUNTS_VERSION)
+}
+
+/// Encodes a command that adds the counts of older data.
+pub fn encode_count_backfill(backfill: &CountBackfill) -> Bytes {
+    encode(COUNTS_VERSION, KIND_COUNT_BACKFILL, backfill)
 }
 
 /// Encodes a command that records the end of a stream.
@@ -396,7 +412,7 @@ fn put_header(out: &mut BytesMut, version: u8, kind: u8, now_ms: i64) {
 pub fn decode(command: &[u8]) -> Result<Command<'_>, CommandError> {
     let mut reader = Reader::new(command);
     match reader.u8("version") {
-        Ok(version @ BASE_VERSION..=CHAT_STATE_VERSION) => {
+        Ok(version @ BASE_VERSION..=COUNTS_VERSION) => {
             decode_body(&mut reader, version).map_err(|_| CommandError::Malformed)
         }
         Ok(version) => Err(CommandError::UnsupportedVersion(version)),
@@ -450,6 +466,7 @@ fn decode_body<'a>(reader: &mut Reader<'a>, version: u8) -> Result<Command<'a>, 
         KIND_EXPIRY_INDEX if version >= CHAT_STATE_VERSION => {
             Body::read(reader, "expiry index").map(Command::ChangeExpiryIndex)
         }
+        KIND_COUNT_BACKFILL if version >= COUNTS_VERSION => Body::read(reader, "backfill").map(Command::BackfillCounts),
         _ => Err(DecodeError::OutOfRange("kind")),
     }
 }
@@ -531,7 +548,7 @@ mod tests {
             let command = encode_cursors(version, [change.clone()].into_iter());
             assert_eq!(decode(&command), Ok(Command::SaveCursors { changes: vec![change.clone()], save_summary }));
         }
-        assert_eq!(decode(&[9, 1]), Err(CommandError::UnsupportedVersion(9)));
+        assert_eq!(decode(&[10, 1]), Err(CommandError::UnsupportedVersion(10)));
         assert_eq!(decode(&[]), Err(CommandError::Malformed));
         assert_eq!(decode(&[BASE_VERSION, 77, 0, 0, 0, 0, 0, 0, 0, 0]), Err(CommandError::Malformed));
     }

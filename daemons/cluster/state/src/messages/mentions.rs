@@ -13,7 +13,8 @@ use wk_types::Bucket;
 
 use super::message_log::MessageLog;
 use super::rows::{ChannelRow, seq_u32};
-use crate::limits::UNREAD_INDEX_ROWS_MAX;
+use super::seq_range::SeqRange;
+use crate::limits::{DELETED_MENTIONS_MAX, UNREAD_INDEX_ROWS_MAX};
 
 /// Target of a mention of all members.
 const EVERYONE: u64 = 0;
@@ -91,23 +92,38 @@ pub(super) fn find_first(log: &MessageLog<'_>, uid_hash: u64, after_seq: u32) ->
     let mut first: Option<u32> = None;
     for (target, newest_seq) in [(EVERYONE, newest.everyone_seq), (uid_hash, newest.named_seq)] {
         let last_seq = first.map_or(newest_seq, |first| newest_seq.min(first - 1));
-        if last_seq <= after_seq {
-            continue;
+        if last_seq > after_seq {
+            let seq_range = SeqRange::new(log.bucket, &log.row, u64::from(after_seq) + 1, last_seq.into());
+            first = find_for_target(log.db, &seq_range, target, uid_hash)?.or(first);
         }
-        let [from, to] = [after_seq, last_seq].map(|seq| {
-            keys::idx_mention(log.bucket, ChannelNumber(log.row.channel_number), target, u64::from(seq) + 1)
-        });
-        let mut skipped = 0;
-        log.db.scan(Cf::Idx, &from, &to, Direction::Forward, |key, sender_hash| match keys::idx_decode(key) {
-            Some(IdxKey::Mention { seq, .. }) if sender_hash != uid_hash.to_be_bytes() => {
-                first = Some(seq_u32(seq));
-                false
-            }
-            // The user's own messages are above `after_seq` only in a chat that was marked as unread.
-            _ => {
-                skipped += 1;
-                skipped < UNREAD_INDEX_ROWS_MAX
-            }
+    }
+    Ok(first)
+}
+
+fn find_for_target(db: &DataDb, seq_range: &SeqRange, target: u64, uid_hash: u64) -> Result<Option<u32>, StoreError> {
+    let key = |seq| keys::idx_mention(seq_range.bucket, ChannelNumber(seq_range.channel_number), target, seq);
+    let mut first = None;
+    let mut skipped = 0;
+    let mut on_row = |key: &[u8], sender_hash: &[u8]| match keys::idx_decode(key) {
+        Some(IdxKey::Mention { seq, .. }) if sender_hash != uid_hash.to_be_bytes() => {
+            first = Some(seq_u32(seq));
+            false
+        }
+        // The user's own messages are above `after_seq` only in a chat that was marked as unread.
+        _ => {
+            skipped += 1;
+            skipped < UNREAD_INDEX_ROWS_MAX
+        }
+    };
+    // One scan is cheaper than one for each span, unless many messages with mentions were deleted recently.
+    if !db.try_scan(Cf::Idx, &key(seq_range.first), &key(seq_range.last + 1), DELETED_MENTIONS_MAX, &mut on_row)? {
+        seq_range.for_each_span(db, Direction::Forward, |span| {
+            let mut wants_more = true;
+            db.scan(Cf::Idx, &key(span.start), &key(span.end), Direction::Forward, |key, sender_hash| {
+                wants_more = on_row(key, sender_hash);
+                wants_more
+            })?;
+            Ok(wants_more)
         })?;
     }
     Ok(first)

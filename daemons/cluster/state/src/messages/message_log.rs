@@ -8,6 +8,8 @@ use wk_types::Bucket;
 use wk_types::message_ids::EPOCH_MS;
 
 use super::rows::{ChannelRow, decode_seq};
+use super::seq_index::{Layer, SeqIndex};
+use super::seq_range::SeqRange;
 use super::tombstones;
 use crate::limits::SAME_MSG_NO_ROWS_MAX;
 
@@ -44,18 +46,13 @@ impl MessageLog<'_> {
         &self,
         from: u64,
         direction: Direction,
-        mut on_row: impl FnMut(u64, &[u8]) -> bool,
+        on_row: impl FnMut(u64, &[u8]) -> bool,
     ) -> Result<(), StoreError> {
-        let (first, last) = match direction {
-            Direction::Forward => (from.max(self.row.first_seq), self.row.last_seq),
-            Direction::Backward => (self.row.first_seq, from.min(self.row.last_seq)),
+        let seq_range = match direction {
+            Direction::Forward => SeqRange::new(self.bucket, &self.row, from, u64::MAX),
+            Direction::Backward => SeqRange::new(self.bucket, &self.row, 0, from),
         };
-        if first > last {
-            return Ok(());
-        }
-        self.db.scan(Cf::Msg, &self.row_key(first), &self.row_key(last + 1), direction, |key, row| {
-            keys::msg_decode(key).is_none_or(|(_, _, seq)| on_row(seq, row))
-        })
+        seq_range.scan(self.db, direction, on_row)
     }
 
     /// Message with a sequence number.
@@ -121,7 +118,13 @@ impl MessageLog<'_> {
 
     /// Number of messages between two sequence numbers. `to` is exclusive.
     pub fn count(&self, from: u64, to: u64) -> Result<u64, StoreError> {
-        Ok(to.saturating_sub(from).saturating_sub(tombstones::count(self.db, self.bucket, &self.row, &(from..to))?))
+        let missing = if self.row.has_counts {
+            let seqs = from.max(self.row.first_seq)..to.min(u64::from(self.row.last_tombstone_seq) + 1);
+            SeqIndex::new(self.bucket, self.row.channel_number).count(self.db, Layer::Missing, seqs)?
+        } else {
+            tombstones::count(self.db, self.bucket, &self.row, &(from..to))?
+        };
+        Ok(to.saturating_sub(from).saturating_sub(missing))
     }
 
     /// Binary search for the first sequence number whose message satisfies `is_later`. All messages after it must

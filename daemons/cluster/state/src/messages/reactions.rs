@@ -11,6 +11,7 @@ use wk_store::keys::{self, IdxKey};
 use wk_store::{Batch, Cf, ChannelNumber, DataDb, Direction, StoreError};
 use wk_types::Bucket;
 
+use super::reaction_totals::{EmojiCounts, TotalsKey, TotalsWriter};
 use super::rows::{ChannelRow, encode_location, row};
 
 /// Start of 2026, from which positions count. Unit: s since 1970.
@@ -35,6 +36,13 @@ pub struct ReactionRow {
 row!(ReactionRow, "reaction row": seq, message_id, time_s, uid, emoji);
 
 impl ReactionRow {
+    /// Counts the reaction, unless it was cleared.
+    pub(crate) fn add_to(self, counts: &mut EmojiCounts) {
+        if !self.emoji.is_empty() {
+            *counts.entry(self.emoji).or_default() += 1;
+        }
+    }
+
     pub fn into_proto(self, message_seq: u64) -> pb::Reaction {
         let Self { seq, message_id, time_s, uid, emoji } = self;
         pb::Reaction { message_seq, message_id, uid: uid.into(), emoji: emoji.into(), seq, time_s }
@@ -83,6 +91,10 @@ impl ReactionKey {
         db.get(Cf::Idx, self.encode())?.map(|value| ReactionRow::decode(&value)).transpose()
     }
 
+    pub(crate) fn totals(self) -> TotalsKey {
+        TotalsKey { bucket: self.bucket, channel: self.channel, message_seq: self.message_seq }
+    }
+
     fn change_key(self, reaction_seq: u64) -> [u8; 19] {
         keys::idx_reaction_change(self.bucket, self.channel, reaction_seq)
     }
@@ -93,16 +105,19 @@ impl ReactionKey {
 pub(super) struct ReactionWriter {
     /// `None`: the row is removed.
     pending: BTreeMap<ReactionKey, Option<ReactionRow>>,
+    pub(super) totals: TotalsWriter,
 }
 
 impl ReactionWriter {
     /// Call it before each batch.
     pub(super) fn clear(&mut self) {
         self.pending.clear();
+        self.totals.clear();
     }
 
-    pub(super) fn has_channel(&self, channel_number: u64) -> bool {
+    pub(super) fn has_channel(&self, bucket: Bucket, channel_number: u64) -> bool {
         self.pending.keys().any(|key| key.channel.0 == channel_number)
+            || self.totals.has_channel(bucket, ChannelNumber(channel_number))
     }
 
     pub(super) fn get(&self, db: &DataDb, key: ReactionKey) -> Result<Option<ReactionRow>, StoreError> {
@@ -116,17 +131,27 @@ impl ReactionWriter {
         self.pending.insert(key, Some(row));
     }
 
-    /// Removes a row, if it exists.
-    pub(super) fn remove(&mut self, db: &DataDb, batch: &mut Batch, key: ReactionKey) -> Result<(), StoreError> {
-        if let Some(row) = self.get(db, key)? {
-            batch.delete(Cf::Idx, key.encode());
-            batch.delete(Cf::Idx, key.change_key(row.seq));
-            self.pending.insert(key, None);
+    /// Removes a row, if it exists, and returns it. The totals stay as they are.
+    pub(super) fn remove(
+        &mut self,
+        db: &DataDb,
+        batch: &mut Batch,
+        key: ReactionKey,
+    ) -> Result<Option<ReactionRow>, StoreError> {
+        let row = self.get(db, key)?;
+        if let Some(row) = &row {
+            self.delete(batch, key, row);
         }
-        Ok(())
+        Ok(row)
     }
 
-    /// Removes all reactions to a message.
+    fn delete(&mut self, batch: &mut Batch, key: ReactionKey, row: &ReactionRow) {
+        batch.delete(Cf::Idx, key.encode());
+        batch.delete(Cf::Idx, key.change_key(row.seq));
+        self.pending.insert(key, None);
+    }
+
+    /// Removes all reactions to a message, and their totals.
     pub(super) fn remove_message(
         &mut self,
         db: &DataDb,
@@ -139,13 +164,42 @@ impl ReactionWriter {
             return Ok(());
         }
         let from = ReactionKey::new(bucket, row, message_seq, 0);
+        let reactions = self.list(db, from)?;
+        for (key, reaction) in &reactions {
+            self.delete(batch, *key, reaction);
+        }
+        if reactions.is_empty() { Ok(()) } else { self.totals.replace(db, batch, from.totals(), EmojiCounts::new()) }
+    }
+
+    /// Calculates the totals of a message from its reactions.
+    pub(super) fn recount(
+        &mut self,
+        db: &DataDb,
+        batch: &mut Batch,
+        bucket: Bucket,
+        row: &ChannelRow,
+        message_seq: u64,
+    ) -> Result<(), StoreError> {
+        let from = ReactionKey::new(bucket, row, message_seq, 0);
+        let mut counts = EmojiCounts::new();
+        for (_, reaction) in self.list(db, from)? {
+            reaction.add_to(&mut counts);
+        }
+        self.totals.replace(db, batch, from.totals(), counts)
+    }
+
+    /// All rows of the message whose smallest key is `from`.
+    fn list(&self, db: &DataDb, from: ReactionKey) -> Result<Vec<(ReactionKey, ReactionRow)>, StoreError> {
         let to = from.next_message();
-        let mut keys: Vec<_> = self.pending.range(from..to).map(|(key, _)| Ok(*key)).collect();
-        db.scan(Cf::Idx, &from.encode(), &to.encode(), Direction::Forward, |key, _| {
-            keys.push(ReactionKey::decode(key));
-            true
-        })?;
-        keys.into_iter().try_for_each(|key| self.remove(db, batch, key?))
+        let mut rows: Vec<_> =
+            self.pending.range(from..to).filter_map(|(key, row)| Some((*key, row.clone()?))).collect();
+        for (key, value) in db.range(Cf::Idx, from.encode(), to.encode(), Direction::Forward, usize::MAX)? {
+            let key = ReactionKey::decode(&key)?;
+            if !self.pending.contains_key(&key) {
+                rows.push((key, ReactionRow::decode(&value)?));
+            }
+        }
+        Ok(rows)
     }
 }
 

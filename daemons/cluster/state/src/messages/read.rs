@@ -11,6 +11,7 @@ use super::changes::ChangeRow;
 use super::cursors::WHOLE_GROUP;
 use super::restore_gap::RestoreHistory;
 use super::rows::{ChannelRow, CursorsRow, JournalItem, decode_journal, len_u32};
+use super::seq_range::SeqRange;
 use super::writer::check_channel_id;
 use crate::error::RequestRefusal;
 use crate::limits::{JOURNAL_ENTRIES_MAX, JOURNAL_SKIPPED_ROWS_MAX, RESPONSE_BYTES_MAX, ROWS_PER_READ_MAX};
@@ -49,14 +50,12 @@ pub fn read_range(db: &DataDb, request: &pb::ReadRequest) -> Result<pb::ReadRepl
         return Err(RequestRefusal::rejected("limit is out of range"));
     }
     let (bucket, Some(row)) = read_channel(db, channel_ref)? else { return Ok(pb::ReadReply::default()) };
-    let first = request.first.max(row.first_seq);
-    let last = if request.last == 0 { row.last_seq } else { request.last.min(row.last_seq) };
+    let seq_range = SeqRange::new(bucket, &row, request.first, if request.last == 0 { u64::MAX } else { request.last });
     let mut reply =
         pb::ReadReply { last_seq: row.last_seq, has_reactions: row.last_reaction_seq != 0, ..pb::ReadReply::default() };
-    if first > last {
+    if seq_range.first > seq_range.last {
         return Ok(reply);
     }
-    let seq_range = SeqRange { bucket, channel_number: row.channel_number, first, last };
     let limit = usize::try_from(request.limit).unwrap_or(usize::MAX);
     let (count, records) = if request.newest {
         read_newest(db, &seq_range, limit)?
@@ -73,41 +72,20 @@ const POINT_READS_MAX: usize = 8;
 /// Number of additional single reads, in case some messages are missing. After them, a range read finds the rest.
 const EXTRA_POINT_READS_MAX: usize = 8;
 
-/// Sequence numbers of one channel, both ends included.
-pub(super) struct SeqRange {
-    pub(super) bucket: Bucket,
-    pub(super) channel_number: u64,
-    pub(super) first: u64,
-    pub(super) last: u64,
-}
-
-impl SeqRange {
-    fn key_bounds(&self) -> ([u8; 18], [u8; 18]) {
-        let channel_number = ChannelNumber(self.channel_number);
-        (
-            keys::msg(self.bucket, channel_number, self.first),
-            keys::msg(self.bucket, channel_number, self.last.saturating_add(1)),
-        )
-    }
-}
-
 fn read_oldest(
     db: &DataDb,
     seq_range: &SeqRange,
     limit: usize,
     bytes_max: usize,
 ) -> Result<(usize, Bytes), StoreError> {
-    let (from, to) = seq_range.key_bounds();
     let mut count = 0;
     let mut records = BytesMut::new();
-    db.scan(Cf::Msg, &from, &to, Direction::Forward, |key, value| {
+    seq_range.scan(db, Direction::Forward, |seq, value| {
         if count > 0 && records.len() + value.len() > bytes_max {
             return false;
         }
-        if let Some((_, _, seq)) = keys::msg_decode(key) {
-            StoredMessage::encode_from_row(&mut records, seq, value);
-            count += 1;
-        }
+        StoredMessage::encode_from_row(&mut records, seq, value);
+        count += 1;
         count < limit
     })?;
     Ok((count, records.freeze()))
@@ -142,10 +120,8 @@ pub(super) fn read_newest(db: &DataDb, seq_range: &SeqRange, limit: usize) -> Re
         }
     }
     if wants_more && next_seq >= seq_range.first {
-        let (from, to) = SeqRange { last: next_seq, ..*seq_range }.key_bounds();
-        db.scan(Cf::Msg, &from, &to, Direction::Backward, |key, value| {
-            keys::msg_decode(key).is_none_or(|(_, _, seq)| add_row(seq, Bytes::copy_from_slice(value)))
-        })?;
+        let rest = SeqRange { last: next_seq, ..*seq_range };
+        rest.scan(db, Direction::Backward, |seq, value| add_row(seq, Bytes::copy_from_slice(value)))?;
     }
     let mut records = BytesMut::with_capacity(bytes);
     for (seq, row) in rows.iter().rev() {
@@ -309,7 +285,7 @@ fn entry_with_messages(db: &DataDb, index: u64, item: JournalItem) -> Result<pb:
     let last = item.first_seq + u64::from(item.count).saturating_sub(1);
     let (count, records) = read_oldest(
         db,
-        &SeqRange { bucket, channel_number: item.channel_number, first: item.first_seq, last },
+        &SeqRange { bucket, channel_number: item.channel_number, first: item.first_seq, last, has_indexed_gaps: false },
         usize::MAX,
         usize::MAX,
     )?;
@@ -353,6 +329,7 @@ fn change_entry(
                 channel_number: row.channel_number,
                 first: row.seq,
                 last: row.seq,
+                has_indexed_gaps: false,
             },
             1,
         )?

@@ -16,6 +16,7 @@ use super::command::{Delete, DeletedRecords, RemoveChannel, Trim};
 use super::message_log::MessageLog;
 use super::response::removed_response;
 use super::rows::{ChannelRow, Tombstone, seq_u32};
+use super::seq_index::Layer;
 use super::tombstones;
 use super::writer::{BatchOverlay, check_channel_id, load_channel, mark_list_changed};
 use crate::limits::INDEX_ROW_BYTES;
@@ -97,7 +98,7 @@ impl MessageRemover<'_> {
         let channel_number = ChannelNumber(row.channel_number);
         let old = row;
         let mut removed = HashSet::new();
-        for (seq, message_id) in delete.messages.iter().filter(|(seq, _)| (row.first_seq..=row.last_seq).contains(seq))
+        for (seq, message_id) in delete.messages.iter().filter(|(seq, _)| (old.first_seq..=old.last_seq).contains(seq))
         {
             // Another request may have removed the message at the same time.
             if self.count_missing(bucket, &old, &(*seq..seq + 1))? > 0 {
@@ -113,6 +114,8 @@ impl MessageRemover<'_> {
             self.overlay.mentions.remove(self.db, self.batch, bucket, &row, *seq)?;
             self.overlay.reactions.remove_message(self.db, self.batch, bucket, &row, *seq)?;
             self.overlay.mark_deleted(row.channel_number, *seq, *message_id);
+            self.overlay.counts.prepare(&mut row);
+            self.overlay.counts.insert(self.db, bucket, &row, Layer::Missing, *seq..seq + 1)?;
             row.last_tombstone_seq = row.last_tombstone_seq.max(seq_u32(*seq));
             removed.insert(*seq);
         }
@@ -156,8 +159,9 @@ impl MessageRemover<'_> {
         let removed = self.count_below(bucket, &row, row.last_seq + 1)?;
         self.remove_rows(Cf::Msg, row.first_seq..row.last_seq + 1, |seq| keys::msg(bucket, channel_number, seq));
         for prefix in keys::idx_channel_prefixes(bucket, channel_number) {
-            self.remove_index(row.channel_number, &prefix)?;
+            self.remove_index(bucket, row.channel_number, &prefix)?;
         }
+        self.overlay.counts.forget(row.channel_number);
         removal
             .message_ids
             .iter()
@@ -206,11 +210,11 @@ impl MessageRemover<'_> {
     }
 
     /// Removes the channel's index rows whose keys begin with `prefix`.
-    fn remove_index(&mut self, channel_number: u64, prefix: &[u8]) -> Result<(), StoreError> {
+    fn remove_index(&mut self, bucket: Bucket, channel_number: u64, prefix: &[u8]) -> Result<(), StoreError> {
         let end = keys::prefix_end(prefix);
         let point_deletes_max = usize::try_from(POINT_DELETES_MAX).unwrap_or(0);
         // Rows of the current batch cannot be read yet. If there are any, the whole range is removed.
-        let rows = if self.overlay.has_channel(channel_number) {
+        let rows = if self.overlay.has_channel(bucket, channel_number) {
             None
         } else {
             Some(self.db.range(Cf::Idx, prefix, &end, Direction::Forward, point_deletes_max + 1)?)

@@ -1,6 +1,6 @@
 //! Values of the rows of a channel group. Stored format: a version byte, then fixed little-endian fields.
 //!
-//! Golden vectors: `testdata/rows/v<N>` (channel rows 1 to 6, journal rows 1 to 4). A row of an unknown version is an
+//! Golden vectors: `testdata/rows/v<N>` (channel rows 1 to 7, journal rows 1 to 4). A row of an unknown version is an
 //! error.
 
 use std::ops::Range;
@@ -52,6 +52,8 @@ const CHAT_STATE_VERSION: u8 = 4;
 const MENTIONS_VERSION: u8 = 5;
 /// Version of channel rows with the last change of a reaction. Used only if the channel has had one.
 const REACTIONS_VERSION: u8 = 6;
+/// Version of channel rows with [`ChannelRow::has_counts`]. It has the fields of the previous version.
+const COUNTS_VERSION: u8 = 7;
 
 /// Consecutive messages without the red dot. Both ends are inclusive. 0: there are none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -103,15 +105,23 @@ pub struct ChannelRow {
     pub last_mentions: LastMentions,
     /// Position of the last change of a reaction, even if that reaction is gone. 0: none.
     pub last_reaction_seq: u64,
+    /// The [counts](super::counts) of the channel are complete, so readers may use them.
+    pub has_counts: bool,
 }
 
 impl ChannelRow {
+    /// Whether the channel has ever had something that its [counts](super::counts) must include.
+    pub(super) fn needs_counts(&self) -> bool {
+        self.last_tombstone_seq != 0 || self.silent_run.last_seq != 0 || self.last_reaction_seq != 0
+    }
+
     /// Encodes the row.
     pub fn encode(&self) -> Vec<u8> {
         debug_assert!(self.last_edit_ms == 0 || self.senders.is_some(), "an edit converts the row");
         let mut out = Vec::with_capacity(91 + 12 * SENDERS_MAX);
         let version = match &self.senders {
             None => VERSION,
+            Some(_) if self.has_counts => COUNTS_VERSION,
             Some(_) if self.last_reaction_seq != 0 => REACTIONS_VERSION,
             Some(_) if self.last_mentions.newest_seq() != 0 => MENTIONS_VERSION,
             Some(_) if self.last_removal_ms != 0 || self.silent_run.last_seq != 0 => CHAT_STATE_VERSION,
@@ -153,7 +163,7 @@ impl ChannelRow {
         let version = value
             .first()
             .copied()
-            .filter(|version| (RECENT_SENDERS_VERSION..=REACTIONS_VERSION).contains(version))
+            .filter(|version| (RECENT_SENDERS_VERSION..=COUNTS_VERSION).contains(version))
             .unwrap_or(VERSION);
         decode_version(value, version, "channel row", |reader| {
             let row = Self {
@@ -185,6 +195,7 @@ impl ChannelRow {
             if version >= REACTIONS_VERSION {
                 row.last_reaction_seq = reader.u64("last_reaction_seq")?;
             }
+            row.has_counts = version >= COUNTS_VERSION;
             Ok(row)
         })
     }
@@ -463,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn golden_channel_rows_v4_to_v6() {
+    fn golden_channel_rows_v4_to_v7() {
         let row = ChannelRow {
             channel_number: 7,
             last_seq: 9,
@@ -480,6 +491,9 @@ mod tests {
         assert_eq!(ChannelRow::decode(&row.encode()).unwrap(), row);
         let row = ChannelRow { last_reaction_seq: 6, ..row };
         assert_eq!(hex(&row.encode()), include_str!("../../testdata/rows/v6/channel.hex").trim());
+        assert_eq!(ChannelRow::decode(&row.encode()).unwrap(), row);
+        let row = ChannelRow { has_counts: true, ..row };
+        assert_eq!(hex(&row.encode()), include_str!("../../testdata/rows/v7/channel.hex").trim());
         assert_eq!(ChannelRow::decode(&row.encode()).unwrap(), row);
     }
 

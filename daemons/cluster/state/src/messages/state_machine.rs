@@ -12,6 +12,8 @@ use wk_types::{Bucket, MessageId};
 use super::cache::ChannelCache;
 use super::changes::LastChangeTime;
 use super::command::{self, Command, CommandError, CursorChange};
+use super::counts::CountsState;
+use super::counts::backfill::CountBackfill;
 use super::cursors::Cursors;
 use super::expiry_index::{ExpiryIndexChange, ExpirySchedule};
 use super::newest_id::NewestIdTracker;
@@ -69,6 +71,7 @@ struct State {
     /// Highest message id that was refused.
     refused_id_max: MessageId,
     restores: RestoreHistory,
+    counts: CountsState,
     cursors: Cursors,
     /// Newest message id that was stored since the rows were read. 0: none.
     newest_id: MessageId,
@@ -143,6 +146,7 @@ impl ChannelStateMachine {
             removed_seq_max: self.read_number(SysKind::RemovedSeqMax, 0)?,
             refused_id_max: self.read_number(SysKind::RefusedIdMax, 0)?.cast_signed(),
             restores,
+            counts: CountsState::load(&self.db, group)?,
             cursors,
             newest_id: 0,
         })
@@ -159,6 +163,7 @@ impl ChannelStateMachine {
         let mut state = self.take_state().map_err(failed_to("load the state of a channel group"))?;
         self.batch.clear();
         self.overlay.clear();
+        self.overlay.counts.is_on = state.counts != CountsState::Off;
         let mut responses = Vec::with_capacity(entries.len());
         let previous_head = state.cursors.newest_index();
         let mut has_changes = false;
@@ -186,6 +191,7 @@ impl ChannelStateMachine {
                 change_index = Some(entry.index);
             }
         }
+        self.overlay.counts.write(&mut self.batch);
         self.put_sys_rows(&mut state, context);
         self.db.write(&self.batch).map_err(failed_to("write the batch of a channel group"))?;
         self.metrics.record(entries.len(), self.batch.bytes());
@@ -217,6 +223,10 @@ impl ChannelStateMachine {
     /// Adds the effects of one command to the batch, and returns its response.
     fn execute(&mut self, state: &mut State, entry: &Entry, command: Command<'_>) -> Result<Bytes, MachineError> {
         let group = self.placement.group;
+        if state.counts == CountsState::Off && command::enables_counts(&entry.command) {
+            let has_channels = state.next_channel_number != FIRST_CHANNEL_NUMBER;
+            self.set_counts(state, if has_channels { CountsState::Backfilling } else { CountsState::Complete });
+        }
         match command {
             Command::Append { now_ms, track_senders, frames } => self
                 .append(state, entry, now_ms, track_senders, frames)
@@ -271,6 +281,9 @@ impl ChannelStateMachine {
                 .erase_reactions(&erase)
                 .map_err(failed_to("read rows while erasing reactions")),
             Command::ChangeExpiryIndex(change) => Ok(self.change_expiry_index(&change)),
+            Command::BackfillCounts(backfill) => {
+                self.backfill_counts(state, entry, &backfill).map_err(failed_to("read rows while adding counts"))
+            }
             Command::RecordRecovery { newest_message_ms, at_ms } => {
                 state.restores.record_recovery(newest_message_ms, at_ms);
                 self.batch.put(Cf::Sys, keys::sys(SysKind::Restores, group), state.restores.encode());
@@ -358,6 +371,28 @@ impl ChannelStateMachine {
             freed_bytes: &mut self.freed_bytes,
             shard_and_count: (self.placement.shard, self.placement.shard_count),
         }
+    }
+
+    fn set_counts(&mut self, state: &mut State, counts: CountsState) {
+        state.counts = counts;
+        counts.write(&mut self.batch, self.placement.group);
+        self.overlay.counts.is_on = true;
+    }
+
+    fn backfill_counts(
+        &mut self,
+        state: &mut State,
+        entry: &Entry,
+        backfill: &CountBackfill,
+    ) -> Result<Bytes, StoreError> {
+        let mut writer = self.writer(state, entry, 0, true);
+        for channel in &backfill.channels {
+            writer.backfill_counts(channel)?;
+        }
+        if backfill.completes_group {
+            self.set_counts(state, CountsState::Complete);
+        }
+        Ok(removed_response(0))
     }
 
     fn change_expiry_index(&mut self, change: &ExpiryIndexChange) -> Bytes {

@@ -1,5 +1,6 @@
 //! Stores the messages of one entry: finds duplicates, assigns sequence numbers, and writes rows.
 
+mod backfill;
 mod edit;
 mod import;
 mod react;
@@ -20,6 +21,7 @@ use wk_types::channel::{CMD_SUFFIX, SYSTEM_UID};
 use wk_types::{Bucket, ChannelType, MessageId};
 
 use super::cache::ChannelCache;
+use super::counts::CountWriter;
 use super::expiry_index::{ExpiryEntry, ExpiryRow, ExpiryWriter};
 use super::mentions::MentionWriter;
 use super::reactions::ReactionWriter;
@@ -27,6 +29,7 @@ use super::response::{ChannelResult, StoredAt};
 use super::restore_gap::RestoreHistory;
 use super::rows::{ChannelRow, JournalItem, Tombstone, decode_location, decode_seq, encode_location, len_u32, seq_u32};
 use super::senders::LastSent;
+use super::seq_index::Layer;
 use super::tombstones::{count_missing_in_newest, deleted_message_id, overlap};
 use super::unread;
 use crate::error::RequestRefusal;
@@ -82,6 +85,7 @@ pub(super) struct BatchOverlay {
     pub(super) mentions: MentionWriter,
     pub(super) reactions: ReactionWriter,
     pub(super) expiry: ExpiryWriter,
+    pub(super) counts: CountWriter,
     /// Encoded [`ChangeRow`](super::changes::ChangeRow) of the entry that is being applied.
     pub(super) change_row: Option<BytesMut>,
 }
@@ -96,11 +100,12 @@ impl BatchOverlay {
         self.refused_ids.clear();
         self.mentions.clear();
         self.reactions.clear();
+        self.counts.clear();
         self.change_row = None;
     }
 
     /// Whether the batch has index rows of this channel.
-    pub(super) fn has_channel(&self, channel_number: u64) -> bool {
+    pub(super) fn has_channel(&self, bucket: Bucket, channel_number: u64) -> bool {
         let channels = self
             .seq_by_hash
             .keys()
@@ -110,7 +115,7 @@ impl BatchOverlay {
             .chain(self.tombstones.keys().map(|(channel, _)| channel))
             .chain(self.messages.keys().map(|(channel, _)| channel))
             .any(|channel| *channel == channel_number)
-            || self.reactions.has_channel(channel_number)
+            || self.reactions.has_channel(bucket, channel_number)
     }
 
     /// Number of sequence numbers in `seqs` whose messages the current batch deletes, or that it skips.
@@ -328,7 +333,9 @@ impl MessageWriter<'_> {
             self.put_index(bucket, &row, message, bytes, hash);
             self.put_sender(bucket, &mut row, message.from_uid);
             if self.track_chat_state {
-                unread::record_message(self.batch, bucket, &mut row, message.flags);
+                if unread::is_silent(message.flags) {
+                    self.put_silent(bucket, &mut row)?;
+                }
                 let seq = row.last_seq;
                 self.overlay.mentions.add(self.batch, bucket, &mut row, seq, message);
                 self.put_expiry(bucket, (frame.channel_type.0, frame.channel_id), &row, message, self.now_ms);
@@ -394,8 +401,7 @@ impl MessageWriter<'_> {
         }
         if row.first_seq <= row.last_seq {
             let next = row.last_seq + gap + 1;
-            self.skip_seqs(bucket, row, next);
-            return Ok(());
+            return self.skip_seqs(bucket, row, next);
         }
         // The channel has no older messages.
         row.last_seq += gap;
@@ -454,6 +460,15 @@ impl MessageWriter<'_> {
         self.overlay.seq_by_hash.insert((channel_number, hash), seq);
         // A possible duplicate with this `client_msg_no` is compared with these bytes.
         self.overlay.messages.insert((channel_number, seq), self.command.slice_ref(bytes));
+    }
+
+    /// Records that the newest message of a channel is silent.
+    fn put_silent(&mut self, bucket: Bucket, row: &mut ChannelRow) -> Result<(), StoreError> {
+        self.overlay.counts.prepare(row);
+        match unread::record_silent(self.batch, bucket, row) {
+            Some(ended_run) => self.overlay.counts.insert(self.db, bucket, row, Layer::MissingOrSilent, ended_run),
+            None => Ok(()),
+        }
     }
 
     /// Indexes the newest message of a channel, if it expires.

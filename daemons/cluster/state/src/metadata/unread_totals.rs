@@ -9,7 +9,7 @@ use wk_store::DataDb;
 use wk_store::keys::{chan, hash_uid};
 use wk_types::limits::UNREAD_TOTALS_MAX;
 use wk_types::sync_filter::user_facing_id;
-use wk_types::{Bucket, ChannelType, SYSTEM_UID};
+use wk_types::{ChannelType, SYSTEM_UID};
 
 use super::conversation_sync::read_logs;
 use super::{history_start, keys, read};
@@ -17,12 +17,12 @@ use crate::error::RequestRefusal;
 use crate::limits::ROWS_PER_READ_MAX;
 use crate::messages::activity_cache::ActivityCache;
 use crate::messages::channel_heads::{READ_BATCH_ROWS, UnreadQuery, count_unread};
+use crate::messages::unread::UnreadCounter;
 
 /// A chat that may have unread messages.
 struct Chat {
     /// Position of its user in the request.
     user_index: usize,
-    bucket: Bucket,
     channel_key: Vec<u8>,
     /// Version of the channel before it is read.
     version: u32,
@@ -128,7 +128,6 @@ fn list_chats(
         let is_unverified = row.membership == Membership::Unspecified && kind != ChannelType::PERSON;
         chats.push(Chat {
             user_index,
-            bucket,
             channel_key: chan(bucket, channel_type, id.as_bytes()),
             version: 0,
             query: UnreadQuery { uid_hash, after_seq, marked_seq: row.marked_seq, red_dot_only: request.red_dot_only },
@@ -139,19 +138,21 @@ fn list_chats(
     Ok((chats, row_count > ROWS_PER_READ_MAX))
 }
 
-/// Reads the channels of the chats. It sorts them first, because neighbouring keys are faster to find.
+/// Reads the channels of the chats, each once, however many users share it. Neighbouring keys are faster to find.
 fn count_uncached(
     db: &DataDb,
     cache: &ActivityCache,
     chats: &mut [Chat],
     totals: &mut [pb::UnreadTotal],
 ) -> Result<(), RequestRefusal> {
-    chats.sort_unstable_by_key(|chat| chat.bucket.index());
-    for batch in chats.chunks(READ_BATCH_ROWS) {
-        let channel_keys: Vec<&[u8]> = batch.iter().map(|chat| &chat.channel_key[..]).collect();
-        for (chat, (log, activity)) in batch.iter().zip(read_logs(db, Some(cache), &channel_keys)?) {
-            if activity.last_seq > chat.query.after_seq {
-                let unread = count_unread(&log, chat.query)?;
+    chats.sort_unstable_by(|left, right| left.channel_key.cmp(&right.channel_key));
+    let channels: Vec<&[Chat]> = chats.chunk_by(|left, right| left.channel_key == right.channel_key).collect();
+    for batch in channels.chunks(READ_BATCH_ROWS) {
+        let channel_keys: Vec<&[u8]> = batch.iter().map(|chats| &chats[0].channel_key[..]).collect();
+        for (chats, (log, activity)) in batch.iter().zip(read_logs(db, Some(cache), &channel_keys)?) {
+            let mut counter = UnreadCounter::new(&log, chats[0].query.red_dot_only);
+            for chat in chats.iter().filter(|chat| activity.last_seq > chat.query.after_seq) {
+                let unread = count_unread(&mut counter, chat.query)?;
                 cache.put_unread_count(&chat.channel_key, chat.version, chat.query, unread);
                 chat.add_to(totals, unread);
             }

@@ -2,15 +2,17 @@
 
 use wk_proto::DatabaseQuery;
 use wk_proto::cluster::v1 as pb;
-use wk_store::keys::{IdxKey, idx_decode, idx_reaction_change};
+use wk_store::keys::{IdxKey, hash_uid, idx_decode, idx_reaction_change};
 use wk_store::{Cf, ChannelNumber, DataDb, Direction, ScanStep, StoreError};
 use wk_types::Bucket;
 
 use crate::error::RequestRefusal;
-use crate::limits::ROWS_PER_READ_MAX;
+use crate::limits::{ROWS_PER_READ_MAX, UNCOUNTED_REACTIONS_MAX};
+use crate::messages::reaction_totals::{EmojiCounts, Ranking};
 use crate::messages::reactions::{ReactionKey, ReactionRow};
 use crate::messages::read::read_channel;
 use crate::messages::rows::{ChannelRow, decode_location, len_u32};
+use crate::messages::seq_range::SeqRange;
 
 /// Reactions that were changed after a position, in the order of their last changes.
 pub fn list_changes(
@@ -68,25 +70,60 @@ pub fn list_for_messages(
     request: &pb::MessageReactionsRequest,
 ) -> Result<pb::MessageReactionsReply, RequestRefusal> {
     let (bucket, row) = read_row(db, request.channel.as_ref())?;
-    let from = ReactionKey::new(bucket, &row, request.first_message_seq.max(row.first_seq), 0);
-    let to = ReactionKey::new(bucket, &row, request.last_message_seq, 0).next_message();
     let mut reply = pb::MessageReactionsReply::default();
-    let mut message_seq = 0;
-    let mut row_count = 0;
-    scan(db, from, to, |key, value| {
-        row_count = if key.message_seq == message_seq { row_count + 1 } else { 1 };
-        message_seq = key.message_seq;
-        if row_count > request.limit {
-            reply.truncated_seqs.push(message_seq);
+    if row.last_reaction_seq == 0 {
+        return Ok(reply);
+    }
+    // Each message that has rows, with their number up to the limit.
+    let mut messages: Vec<(u64, u32)> = Vec::new();
+    let mut add_row = |key: ReactionKey, value: &[u8]| {
+        let row_count = messages.pop_if(|(seq, _)| *seq == key.message_seq).map_or(0, |(_, count)| count);
+        messages.push((key.message_seq, row_count + 1));
+        if row_count == request.limit {
+            reply.truncated_seqs.push(key.message_seq);
             return Ok(ScanStep::Seek(key.next_message().encode().into()));
         }
         let reaction = ReactionRow::decode(value)?;
         if !reaction.emoji.is_empty() {
-            reply.reactions.push(reaction.into_proto(message_seq));
+            reply.reactions.push(reaction.into_proto(key.message_seq));
         }
         Ok(ScanStep::Next)
+    };
+    let seq_range = SeqRange::new(bucket, &row, request.first_message_seq, request.last_message_seq);
+    seq_range.for_each_span(db, Direction::Forward, |span| {
+        let [from, to] = [span.start, span.end].map(|seq| ReactionKey::new(bucket, &row, seq, 0));
+        scan(db, from, to, &mut add_row).map(|()| true)
     })?;
+    if request.with_totals {
+        let mut budget = UNCOUNTED_REACTIONS_MAX;
+        for (seq, _) in messages {
+            let own_key = ReactionKey::new(bucket, &row, seq, hash_uid(&request.uid));
+            let ranking = if row.has_counts { own_key.totals().read(db)? } else { rank(db, own_key, &mut budget)? };
+            let counts = ranking.into_proto();
+            if !counts.is_empty() {
+                let own = if request.uid.is_empty() { None } else { own_key.read(db)? };
+                let own_emoji = own.map(|reaction| reaction.emoji.into()).unwrap_or_default();
+                reply.totals.push(pb::ReactionTotals { message_seq: seq, counts, own_emoji });
+            }
+        }
+    }
     Ok(reply)
+}
+
+/// Adds up the reactions to the message of `key`, for a channel whose counts are not complete yet. Reads at most
+/// `budget` rows.
+fn rank(db: &DataDb, key: ReactionKey, budget: &mut usize) -> Result<Ranking, StoreError> {
+    let mut counts = EmojiCounts::new();
+    let mut outcome = Ok(());
+    if *budget > 0 {
+        let from = ReactionKey { uid_hash: 0, ..key };
+        db.scan(Cf::Idx, &from.encode(), &key.next_message().encode(), Direction::Forward, |_, value| {
+            outcome = ReactionRow::decode(value).map(|reaction| reaction.add_to(&mut counts));
+            *budget -= 1;
+            outcome.is_ok() && *budget > 0
+        })?;
+    }
+    outcome.map(|()| Ranking::from_counts(counts).0)
 }
 
 impl DatabaseQuery<DataDb, RequestRefusal> for pb::MessageReactionsRequest {

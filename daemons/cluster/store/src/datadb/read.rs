@@ -1,7 +1,7 @@
 //! Reads of the data database: single rows, several rows, and ranges.
 
 use bytes::Bytes;
-use rocksdb::{DBRawIteratorWithThreadMode, ReadOptions, ReadTier};
+use rocksdb::{DBRawIteratorWithThreadMode, ErrorKind, ReadOptions, ReadTier};
 
 use super::DataDb;
 use crate::cf::Cf;
@@ -122,7 +122,7 @@ impl DataDb {
         direction: Direction,
         mut on_row: impl FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), StoreError> {
-        let Some(mut iter) = self.range_iter(cf, from, to)? else { return Ok(()) };
+        let Some(mut iter) = self.range_iter(cf, from, to, self.read_options())? else { return Ok(()) };
         match direction {
             Direction::Forward => iter.seek_to_first(),
             Direction::Backward => iter.seek_to_last(),
@@ -144,6 +144,33 @@ impl DataDb {
         iter.status().map_err(|error| self.read_error(error))
     }
 
+    /// Like [`DataDb::scan`] in forward direction, but gives up where more than `deleted_max` deleted rows follow each
+    /// other, or where a memory-only read would need the disk. Returns false in that case.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn try_scan(
+        &self,
+        cf: Cf,
+        from: &[u8],
+        to: &[u8],
+        deleted_max: u64,
+        mut on_row: impl FnMut(&[u8], &[u8]) -> bool,
+    ) -> Result<bool, StoreError> {
+        let mut options = self.read_options();
+        options.set_max_skippable_internal_keys(deleted_max);
+        let Some(mut iter) = self.range_iter(cf, from, to, options)? else { return Ok(true) };
+        iter.seek_to_first();
+        while iter.item().is_some_and(|(key, value)| on_row(key, value)) {
+            iter.next();
+        }
+        match iter.status() {
+            Ok(()) => Ok(true),
+            Err(error) if error.kind() == ErrorKind::Incomplete => Ok(false),
+            Err(error) => Err(self.read_error(error)),
+        }
+    }
+
     /// Like [`DataDb::scan`] in forward direction, but `on_row` may skip rows. Each skip costs one seek, regardless of
     /// the number of skipped rows.
     ///
@@ -156,7 +183,7 @@ impl DataDb {
         to: &[u8],
         mut on_row: impl FnMut(&[u8], &[u8]) -> ScanStep,
     ) -> Result<(), StoreError> {
-        let Some(mut iter) = self.range_iter(cf, from, to)? else { return Ok(()) };
+        let Some(mut iter) = self.range_iter(cf, from, to, self.read_options())? else { return Ok(()) };
         iter.seek_to_first();
         while let Some((key, value)) = iter.item() {
             match on_row(key, value) {
@@ -174,12 +201,12 @@ impl DataDb {
         cf: Cf,
         from: &[u8],
         to: &[u8],
+        mut options: ReadOptions,
     ) -> Result<Option<DBRawIteratorWithThreadMode<'_, Db>>, StoreError> {
         self.check_fault(IoPoint::Read, StoreError::Read)?;
         if from >= to {
             return Ok(None);
         }
-        let mut options = self.read_options();
         options.set_iterate_lower_bound(from);
         options.set_iterate_upper_bound(to);
         // Ranges may cover several prefixes of `msg`. Without this option RocksDB guarantees the order only within one

@@ -70,6 +70,8 @@ row_kinds! {
         RefusedIdMax = 11 => SHARD_STATE,
         /// History of the cluster (group 0).
         Events = 12 => "cluster events",
+        /// Whether a channel group has the index of sequence numbers and the totals of reactions.
+        Counts = 13 => SHARD_STATE,
     }
 }
 
@@ -78,10 +80,13 @@ row_kinds! {
     pub(crate) enum IdxKind {
         Reaction = 11 => REACTIONS,
         ReactionChange = 12 => REACTIONS,
+        ReactionTotal = 17 => REACTIONS,
         Mention = 9 => MENTIONS,
         MentionTargets = 10 => MENTIONS,
         SenderSeq = 4 => UNREAD,
         SilentRun = 7 => UNREAD,
+        SeqLeaf = 15 => UNREAD,
+        SeqParent = 16 => UNREAD,
         Tombstone = 5 => "records of deleted messages",
         Edited = 6 => "the index of edits",
         Expiry = 13 => DEADLINES,

@@ -42,6 +42,11 @@ fn later_index_kinds_match_golden_keys() {
     let mention = idx_mention(bucket(5), ChannelNumber(7), 3, 4);
     assert_eq!(hex(&mention), "000509000000000000000700000000000000030000000000000004");
     assert_eq!(hex(&idx_mention_targets(bucket(5), ChannelNumber(7), 4)), "00050a00000000000000070000000000000004");
+    assert_eq!(hex(&idx_seq_leaf(bucket(5), ChannelNumber(7), 4)), "00050f00000000000000070000000000000004");
+    assert_eq!(hex(&idx_seq_parent(bucket(5), ChannelNumber(7), 4)), "00051000000000000000070000000000000004");
+    let total = idx_reaction_total(bucket(5), ChannelNumber(7), 4, "a");
+    assert_eq!(hex(&total), "0005110000000000000007000000000000000461");
+    assert_eq!(idx_decode(&total), Some(IdxKey::Counts { bucket: bucket(5), channel: ChannelNumber(7), seq: 4 }));
     let sender_seq = idx_sender_seq(bucket(5), ChannelNumber(7), hash_uid("alice"));
     assert_eq!(hex(&sender_seq), include_str!("../../testdata/keys/v2/own.txt").trim());
     assert_eq!(

@@ -14,6 +14,7 @@ use crate::messages::command::Import;
 use crate::messages::expiry_index::end_of_second_ms;
 use crate::messages::response::{imported_response, refusal_response};
 use crate::messages::rows::{ChannelRow, Tombstone, seq_u32};
+use crate::messages::seq_index::Layer;
 
 /// Message from another server.
 #[derive(Debug)]
@@ -79,7 +80,9 @@ impl MessageWriter<'_> {
             }
             // Converts the row. All programs that support imports can read this version.
             row.senders.get_or_insert_default();
-            messages.iter().for_each(|message| self.put_imported(bucket, import, &mut row, message));
+            for message in &messages {
+                self.put_imported(bucket, import, &mut row, message)?;
+            }
             self.put_row(&key, row);
         }
         mark_list_changed(self.batch, bucket, &old_row, &row);
@@ -104,13 +107,13 @@ impl MessageWriter<'_> {
         import: &Import<'_>,
         row: &mut ChannelRow,
         imported: &ImportedMessage<'_>,
-    ) {
+    ) -> Result<(), StoreError> {
         let (message, bytes) = &imported.message;
         if row.first_seq > row.last_seq {
             // The channel has no older messages.
             (row.first_seq, row.first_time_s) = (imported.seq, imported.time_s);
         } else {
-            self.skip_seqs(bucket, row, imported.seq);
+            self.skip_seqs(bucket, row, imported.seq)?;
         }
         row.last_seq = imported.seq;
         row.last_message_id = message.message_id;
@@ -123,10 +126,11 @@ impl MessageWriter<'_> {
             let stored_ms = end_of_second_ms(imported.time_s.into());
             self.put_expiry(bucket, (import.channel_type, import.channel_id), row, message, stored_ms);
         }
+        Ok(())
     }
 
     /// Skips the sequence numbers between the channel's last one and `next`. They are never used.
-    pub(super) fn skip_seqs(&mut self, bucket: Bucket, row: &mut ChannelRow, next: u64) {
+    pub(super) fn skip_seqs(&mut self, bucket: Bucket, row: &mut ChannelRow, next: u64) -> Result<(), StoreError> {
         let last = next - 1;
         let count = next - 1 - row.last_seq;
         if count > 0 {
@@ -137,7 +141,10 @@ impl MessageWriter<'_> {
                 tombstone.encode(),
             );
             self.overlay.tombstones.insert((row.channel_number, last), tombstone);
+            self.overlay.counts.prepare(row);
             (row.last_seq, row.last_tombstone_seq) = (last, seq_u32(last));
+            self.overlay.counts.insert(self.db, bucket, row, Layer::Missing, tombstone.seqs(last))?;
         }
+        Ok(())
     }
 }

@@ -41,15 +41,17 @@ impl MessageWriter<'_> {
         match self.overlay.reactions.get(self.db, key)? {
             Some(stored) if stored.emoji == reaction.emoji => return Ok(reacted_response(Some(&stored))),
             None if reaction.emoji.is_empty() => return Ok(reacted_response(Some(&reaction))),
-            Some(_) => self.overlay.reactions.remove(self.db, self.batch, key)?,
+            Some(_) => self.remove_reaction(&row, key)?,
             None => {}
         }
         reaction.seq = next_seq(row.last_reaction_seq, time_s);
+        self.overlay.counts.prepare(&mut row);
         row.last_reaction_seq = reaction.seq;
         // A row of the first release cannot record reactions, so it is converted.
         row.senders.get_or_insert_default();
         self.put_row(&channel_key, row);
         let response = reacted_response(Some(&reaction));
+        self.change_total(&row, key, react.emoji, 1)?;
         self.overlay.reactions.put(self.batch, key, reaction);
         Ok(response)
     }
@@ -67,9 +69,24 @@ impl MessageWriter<'_> {
         let row = load_channel(self.db, self.cache, &channel_key)?;
         for message_seq in &erase.message_seqs {
             let key = ReactionKey::new(bucket, &row, *message_seq, erase.uid_hash);
-            self.overlay.reactions.remove(self.db, self.batch, key)?;
+            self.remove_reaction(&row, key)?;
         }
         Ok(removed_response(0))
+    }
+
+    fn remove_reaction(&mut self, row: &ChannelRow, key: ReactionKey) -> Result<(), StoreError> {
+        match self.overlay.reactions.remove(self.db, self.batch, key)? {
+            Some(removed) => self.change_total(row, key, &removed.emoji, -1),
+            None => Ok(()),
+        }
+    }
+
+    fn change_total(&mut self, row: &ChannelRow, key: ReactionKey, emoji: &str, change: i32) -> Result<(), StoreError> {
+        // Each replica drops the rows of a trimmed message at another time.
+        if !self.overlay.counts.is_on || emoji.is_empty() || key.message_seq < row.first_seq {
+            return Ok(());
+        }
+        self.overlay.reactions.totals.add(self.db, self.batch, key.totals(), emoji, change)
     }
 
     /// Whether a message exists, and no edit has recalled it.

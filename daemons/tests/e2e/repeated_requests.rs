@@ -203,5 +203,16 @@ async fn messages_to_many_users_are_stored_once_for_each_number() -> anyhow::Res
     api.post_ok("/message/sendbatch", &to_users(&first, &["ben", "eve"])).await?;
     assert_eq!(api.history("ben", "news", 1).await?.len(), 4, "a retry with another list");
     assert_eq!(api.history("eve", "news", 1).await?.len(), 1);
+
+    // The two numbers have the same double.
+    let mut request = to_users("", &["tom"]);
+    request["expire"] = 60.into();
+    for (number, expected) in [(json!(u64::MAX), 1), (json!(u64::MAX.to_string()), 1), (json!(u64::MAX - 1), 2)] {
+        request["client_msg_no"] = number;
+        api.post_ok("/message/sendbatch", &request).await?;
+        assert_eq!(api.history("tom", "news", 1).await?.len(), expected, "{request}");
+    }
+    let history = json!({"login_uid": "tom", "channel_id": "news", "channel_type": 1, "limit": 1});
+    assert_eq!(api.post_ok("/channel/messagesync", &history).await?["messages"][0]["expire"], 60);
     Ok(())
 }

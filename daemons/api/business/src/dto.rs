@@ -1,6 +1,7 @@
 //! Requests and responses of the HTTP API, and how requests are decoded.
 
 mod access;
+mod batch_fields;
 mod cluster;
 mod conversation;
 mod conversation_settings;

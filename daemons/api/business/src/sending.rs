@@ -232,14 +232,20 @@ pub async fn send_batch(
     Ok(response)
 }
 
+/// Names every field, so that a new one of `/message/send` is not ignored here by accident.
 fn request_for_user(request: &MessageSendBatch, uid: &str) -> MessageSend {
     MessageSend {
         header: request.header.clone(),
         from_uid: request.from_uid.clone(),
         channel_id: uid.to_owned(),
         channel_type: ChannelType::PERSON.0,
+        expire: request.expire.0,
         payload: request.payload.clone(),
-        ..MessageSend::default()
+        // Each message gets a number of its own. The caller does not learn it, and so could not write to a stream.
+        client_msg_no: String::new(),
+        is_stream: 0,
+        subscribers: Vec::new(),
+        tag_key: String::new(),
     }
 }
 

@@ -1,6 +1,7 @@
 //! Bodies of the requests. Flags are the integers 0 and 1.
 
 use super::RequestedId;
+use super::batch_fields::{LenientSeconds, TextOrNumber};
 use super::decode::{Blob, request};
 
 request! {
@@ -228,7 +229,7 @@ request! {
         channel_id: String,
         /// Channel type.
         channel_type: u8,
-        /// Expiry time, which is only stored and returned with the message. Unit: s.
+        /// Expiry time. With `retention.enforceExpire`, the message is deleted after it. Unit: s.
         expire: u32,
         /// Receivers of a command message, instead of a channel.
         subscribers: Vec<String>,
@@ -252,7 +253,12 @@ request! {
         /// Flags.
         header: SendHeader,
         /// Idempotency key: a request with the same number, sender and payload stores no second message for a user.
-        client_msg_no: String,
+        /// A JSON number counts as its text.
+        #[schema(value_type = String)]
+        client_msg_no: TextOrNumber,
+        /// Expiry time, as in `/message/send`. Unit: s.
+        #[schema(value_type = u32)]
+        expire: LenientSeconds,
         /// Sender.
         #[schema(min_length = 1)]
         from_uid: String,

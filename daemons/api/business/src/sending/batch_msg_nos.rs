@@ -19,10 +19,10 @@ pub(super) enum BatchMsgNos<'a> {
 
 impl<'a> BatchMsgNos<'a> {
     pub(super) fn new(request: &MessageSendBatch, base_msg_no: &'a str) -> Self {
-        if request.client_msg_no.trim().is_empty() {
+        if request.client_msg_no.0.trim().is_empty() {
             return Self::Generated { base_msg_no, next_index: 0 };
         }
-        let request_hash = hash(&[request.client_msg_no.as_bytes(), request.from_uid.as_bytes(), &request.payload.0]);
+        let request_hash = hash(&[request.client_msg_no.0.as_bytes(), request.from_uid.as_bytes(), &request.payload.0]);
         Self::Hashed { request_hash, occurrences: HashMap::new() }
     }
 
@@ -61,12 +61,9 @@ mod tests {
     use crate::dto::Blob;
 
     fn numbers([client_msg_no, from_uid, payload]: [&str; 3]) -> [String; 3] {
-        let request = MessageSendBatch {
-            client_msg_no: client_msg_no.into(),
-            from_uid: from_uid.into(),
-            payload: Blob(payload.into()),
-            ..MessageSendBatch::default()
-        };
+        let mut request =
+            MessageSendBatch { from_uid: from_uid.into(), payload: Blob(payload.into()), ..Default::default() };
+        request.client_msg_no.0 = client_msg_no.into();
         let mut msg_nos = BatchMsgNos::new(&request, "00112233445566778899aabbccddeeff0");
         ["ann", "ben", "ann"].map(|uid| msg_nos.next_for(uid))
     }

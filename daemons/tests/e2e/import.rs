@@ -229,6 +229,48 @@ async fn repeated_import_is_incremental() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+async fn member_removed_between_two_imports_keeps_the_commands_of_the_first() -> anyhow::Result<()> {
+    let original = FakeOriginal::start("").await?;
+    let node = Node::start(&NodeOptions::default()).await?;
+    let api = node.api().await?;
+    let user = json!({"uid": "user03", "msg_count": 1});
+    // Each run brings one more command.
+    for (run, (is_member, expected_seqs)) in
+        [(true, json!([1])), (false, json!([1])), (false, json!([1])), (true, json!([1, 2, 3, 4]))]
+            .into_iter()
+            .enumerate()
+    {
+        let members = if is_member { json!(["user02", "user03"]) } else { json!(["user02"]) };
+        original.mutate(|data| {
+            data["lists"]["group02/2/subscribers"] = members;
+            // The old server still has a conversation for the commands, and the user's other conversations change.
+            if let Some(rows) = data["conversations"].as_array_mut() {
+                for (kind, id) in [(1, "group02____cmd".to_owned()), (0, format!("other{run}"))] {
+                    rows.push(json!({"uid": "user03", "type": kind, "channel_id": id, "channel_type": 2,
+                        "readed_to_msg_seq": 0}));
+                }
+            }
+        });
+        let change = if is_member { "CMDAddSubscribers" } else { "CMDRemoveSubscribers" };
+        original.add_log_entry(1, change, &json!({"channelId": "group02", "channelType": 2, "uids": ["user03"]}))?;
+        original.add_log_entry(1, "CMDUpdateUser", &json!({"uid": "user03"}))?;
+        original.add_message(
+            "group02____cmd",
+            2,
+            &json!({"header": {"no_persist": 0, "red_dot": 0, "sync_once": 1}}),
+        )?;
+        run_import(&node, &[&original.url()]).await?;
+
+        let commands = api.post_ok("/message/sync", &user).await?;
+        let seqs: Vec<_> = commands.as_array().context("commands")?.iter().map(|row| &row["message_seq"]).collect();
+        assert_eq!(json!(seqs), expected_seqs, "run {run}: {commands}");
+        let chats = api.post_ok("/conversation/channels", &user).await?;
+        assert_eq!(chats.to_string().contains("group02"), is_member, "run {run}: {chats}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn import_stop_releases_held_channels() -> anyhow::Result<()> {
     let original = start_original().await?;
     let node = Node::start(&NodeOptions::default()).await?;

@@ -25,6 +25,7 @@ mod fingerprints;
 mod incremental;
 pub mod limits;
 mod list_replay;
+mod memberships;
 mod messages;
 mod metadata_log;
 mod probe;

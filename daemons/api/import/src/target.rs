@@ -117,11 +117,24 @@ impl Target {
         Ok(self.lookup(queries).await?.into_iter().map(|response| response.value).collect())
     }
 
+    /// Reads these conversations, in the same order.
+    pub(super) async fn conversations(
+        &self,
+        keys: &[pb::ConversationKey],
+    ) -> Result<Vec<Option<pb::Conversation>>, TargetError> {
+        let responses = self.lookup(keys.iter().cloned().map(pb::query::Kind::Conversation).collect()).await?;
+        Ok(responses.into_iter().map(|response| response.conversation).collect())
+    }
+
+    /// Whether conversations can record a membership.
+    pub(super) fn has_memberships(&self) -> bool {
+        self.cluster.feature_level() >= features::LEVEL_CHAT_STATE
+    }
+
     /// Reads the kinds (chat, commands) of these conversations ([`pb::Kinds`]), in the same order; 0: the conversation
     /// does not exist.
     pub(super) async fn conversation_kinds(&self, keys: &[pb::ConversationKey]) -> Result<Vec<i32>, TargetError> {
-        let responses = self.lookup(keys.iter().cloned().map(pb::query::Kind::Conversation).collect()).await?;
-        Ok(responses.into_iter().map(|response| response.conversation.map_or(0, |row| row.kinds)).collect())
+        Ok(self.conversations(keys).await?.into_iter().map(|row| row.map_or(0, |row| row.kinds)).collect())
     }
 
     /// Reads the ends of channels, in the order of `channels`.
@@ -187,12 +200,6 @@ impl Target {
         let routing_id =
             list.channel.as_ref().map_or_else(String::new, |channel| strip_cmd_suffix(&channel.id).to_owned());
         for chunk in members.chunks(MEMBERS_PER_CHANGE_MAX) {
-            // An import bypasses the owner of the channel, which may have recorded these users as members.
-            if !is_add && list.list() == pb::List::Subscribers {
-                let merge_mode = pb::MergeMode::Leave.into();
-                let leave = pb::ConversationChange { channel: list.channel.clone(), merge_mode, ..Default::default() };
-                self.write(&Vec::from_iter(chunk.iter().map(|uid| conversation_command(uid, leave.clone())))).await?;
-            }
             let change = pb::ListChange { list: Some(list.clone()), members: chunk.to_vec() };
             let change = if is_add { Change::Add(change) } else { Change::Remove(change) };
             self.write(&[pb::Command { routing_id: routing_id.clone(), change: Some(change) }]).await?;

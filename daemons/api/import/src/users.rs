@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use wk_os::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
-use wk_proto::cluster::v1::{Kinds, List, MergeMode};
+use wk_proto::cluster::v1::{Kinds, List, Membership, MergeMode};
 use wk_proto::{Binding, search_plugin};
 use wk_telemetry::OkOrReport as _;
 use wk_types::channel::{person_channel_id, split_person_id, strip_cmd_suffix};
@@ -20,6 +20,7 @@ use wk_types::limits::ID_BYTES_MAX;
 use wk_types::{ChannelType, SYSTEM_UID};
 
 use super::fingerprints::Fingerprint;
+use super::memberships;
 use super::progress::Category;
 use super::responses::{Conversation, Device, ListPage, Node, Plugin, PluginBinding, SyncedConversation, User};
 use super::run::{ImportError, ImportRun, try_for_each};
@@ -171,7 +172,9 @@ impl ImportRun {
         let mut commands: Vec<pb::Command> = remote.iter().filter_map(|row| read_position_command(uid, row)).collect();
         let imported = commands.len();
         if self.fingerprints.contains_key(fingerprint) {
-            commands.extend(self.removed_conversations(uid, remote).await?);
+            let local = self.target.read_conversations(uid).await?;
+            keep_tombstones(&mut commands, &local);
+            commands.extend(self.removed_conversations(uid, remote, local));
         }
         self.target.write(&commands).await?;
         self.progress.add_imported(Category::Conversations, imported, 0);
@@ -181,7 +184,12 @@ impl ImportRun {
 
     /// Finds conversations that the old server has removed, because the user has left the group. It never removes a
     /// one-to-one conversation.
-    async fn removed_conversations(&self, uid: &str, remote: &[Conversation]) -> Result<Vec<pb::Command>, ImportError> {
+    fn removed_conversations(
+        &self,
+        uid: &str,
+        remote: &[Conversation],
+        local: Vec<pb::Conversation>,
+    ) -> Vec<pb::Command> {
         let retained: HashSet<(u32, &str)> = remote
             .iter()
             .filter(|row| row.r#type == 0)
@@ -194,8 +202,7 @@ impl ImportRun {
             let is_chat = row.kinds & Kinds::Chat as i32 != 0 && channel.r#type != u32::from(ChannelType::PERSON.0);
             is_chat && was_imported && !retained.contains(&(channel.r#type, &*channel.id))
         };
-        let local = self.target.read_conversations(uid).await?;
-        Ok(local.into_iter().filter(is_removed).map(|row| leave_command(uid, row)).collect())
+        local.into_iter().filter(is_removed).map(|row| leave_command(uid, row)).collect()
     }
 
     /// Reads the deny list and the allow list of a channel or user.
@@ -261,6 +268,12 @@ impl ImportRun {
         let mut local = self.target.read_members(&key).await?;
         let to_add: Vec<String> = remote.into_iter().filter(|uid| !local.remove(uid)).collect();
         let to_remove: Vec<String> = local.into_iter().collect();
+        if list == List::Subscribers {
+            memberships::record_left(&self.target, channel, &to_remove).await?;
+            if self.fingerprints.contains_key(fingerprint) {
+                memberships::record_returned(&self.target, channel, &to_add).await?;
+            }
+        }
         self.target.change_members(&key, true, &to_add).await?;
         self.target.change_members(&key, false, &to_remove).await?;
         self.progress.add_imported(category, to_add.len(), to_remove.len());
@@ -444,6 +457,21 @@ fn read_position_command(uid: &str, row: &Conversation) -> Option<pb::Command> {
             _ => pb::ConversationChange { kinds: Kinds::Commands.into(), commands: seq, ..change },
         },
     ))
+}
+
+/// Lets changes of positions move those of a tombstone, instead of replacing it. The old server may still list the
+/// conversations of a removed member.
+fn keep_tombstones(commands: &mut [pb::Command], local: &[pb::Conversation]) {
+    let tombstones = local.iter().filter(|row| row.membership() == Membership::Left);
+    let channels: HashSet<_> =
+        tombstones.filter_map(|row| row.channel.as_ref()).map(|channel| (channel.r#type, &channel.id)).collect();
+    for command in commands {
+        if let Some(Change::Conversation(change)) = &mut command.change
+            && change.channel.as_ref().is_some_and(|channel| channels.contains(&(channel.r#type, &channel.id)))
+        {
+            change.set_kinds(Kinds::Unspecified);
+        }
+    }
 }
 
 #[cfg(test)]

@@ -115,7 +115,7 @@ test('the heading claims no zero impact while dropped clients are being counted'
     texts.push(await page.locator('.head').innerText(), await page.locator('.lane-names .big').innerText());
     return texts.at(-2).includes('This node closed 3 connections');
   }, 'the number of those that were cut off');
-  const wrong = texts.filter((text) => /no client noticed|No restarts|\b0 dropped/.test(text));
+  const wrong = texts.filter((text) => /no client was disconnected|No restarts|\b0 dropped/.test(text));
   assert.deepEqual(wrong, []);
   assert.match(texts[0], /measuring the impact on clients/);
 });

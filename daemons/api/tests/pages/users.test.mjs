@@ -124,6 +124,28 @@ test('bans and mutes are listed with reason and end time, and expire', async (t)
   await checkAllLayouts(t, node, '/web/users?view=barred');
 });
 
+test('the user page shows why a chat brings no push', async (t) => {
+  const markup = '<img src=x onerror=alert(1)>';
+  const set = (channel_id, channel_type, settings) => node.call('/conversations/settings', { uid: 'gus', channel_id, channel_type, ...settings });
+  for (const channel_id of ['loud', 'closed', 'plain']) await node.call('/channel', { channel_id, channel_type: 2, subscribers: ['gus'] });
+  await node.call('/channel/blacklist_add', { channel_id: 'closed', channel_type: 2, uids: ['gus'] });
+  await set('loud', 2, { muted_until: -1, pinned_at: 1 });
+  await set(markup, 1, { muted_until: 4102488000 });
+  await set('over', 1, { muted_until: 1000000000 });
+  for (let i = 0; i < 9; i++) await set(`friend${i}`, 1, { pinned_at: 1 });
+  const page = await visit(t, node, '/web/users/gus', { script: false });
+  const panel = page.getByRole('region', { name: 'Muted, hidden and pinned chats' });
+  await reloadUntilVisible(page, panel.getByText('on the deny list'));
+  const rows = (await panel.getByRole('listitem').allInnerTexts()).map((text) => text.replace(/\s+/g, ' '));
+  assert.deepEqual(rows.slice(0, 3), [`${markup} muted until 2100-01-01 12:00 UTC`, 'loud muted without an end · pinned', 'closed hidden: on the deny list']);
+  assert.equal(rows.length, 10);
+  await panel.getByText('Show 2 more').click();
+  assert.equal(await panel.getByRole('listitem').count(), 12);
+  await page.getByRole('link', { name: '中文' }).click();
+  await reloadUntilVisible(page, page.getByText('免打扰，无期限 · 已置顶'));
+  await checkAllLayouts(t, node, '/web/users/gus');
+});
+
 test('an operator can send a message to a user', async (t) => {
   const page = await visit(t, node, '/web/users/dora');
   await page.getByRole('link', { name: 'Send a message…' }).click();

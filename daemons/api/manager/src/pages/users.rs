@@ -1,5 +1,6 @@
 //! Users: who is connected, which logins were refused and why, and a page for each user.
 
+mod chat_settings;
 mod connected;
 mod connections;
 mod detail;

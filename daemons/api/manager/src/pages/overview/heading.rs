@@ -148,7 +148,7 @@ mod tests {
             ("All clients are served: all 4 processes are ready", None)
         );
         let once = heading_for(&LastHourStats { restarts: vec!["api@0"], ..LastHourStats::default() });
-        assert_eq!(once.text, "api@0 was restarted in the last hour, and no client noticed.");
+        assert_eq!(once.text, "api@0 was restarted in the last hour, and no client was disconnected.");
         let dropped = heading_for(&LastHourStats {
             restarts: vec!["gateway@0"],
             dropped_conns: 1200,

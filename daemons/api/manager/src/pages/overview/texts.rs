@@ -17,10 +17,10 @@ texts! {
     data_on_all_nodes = "Data on all nodes", "所有节点的数据";
     free_on_fullest_disk(free) = "{free} free on the fullest disk", "最满的磁盘剩余 {free}";
     never_restarted = "No restarts in the last hour.", "过去一小时没有重启。";
-    restarted_once(name) = "{name} was restarted in the last hour, and no client noticed.",
-        "{name} 在过去一小时重启过，客户端无感知。";
-    restarted_often(count) = "There were {count} restarts in the last hour, and no client noticed.",
-        "过去一小时重启 {count} 次，客户端无感知。";
+    restarted_once(name) = "{name} was restarted in the last hour, and no client was disconnected.",
+        "{name} 在过去一小时重启过，没有客户端断开连接。";
+    restarted_often(count) = "There were {count} restarts in the last hour, and no client was disconnected.",
+        "过去一小时重启 {count} 次，没有客户端断开连接。";
     running_again = "Everything is running again", "全部进程已恢复运行";
     clients_dropped(count) =
         "This node closed {count} connections in the last hour. The clients reconnect automatically.",

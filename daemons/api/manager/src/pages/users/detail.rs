@@ -1,4 +1,4 @@
-//! The page of one user: connections, reasons for refused logins, and unread messages.
+//! The page of one user: connections, reasons for refused logins, unread messages, and muted chats.
 
 use std::time::Duration;
 
@@ -22,6 +22,7 @@ use wk_proto::worker::v1::{LoginsRequest, Logout, LogoutCause, OnlineConn, Refus
 use wk_types::channel::person_peer;
 use wk_types::{ChannelType, InstanceName, SYSTEM_UID};
 
+use super::chat_settings::{self, ChatSettings};
 use super::forms::Dialog;
 use super::refused_logins::{self, RECENT_MS, newest_first, worker_warnings};
 use super::{
@@ -353,6 +354,8 @@ struct UserPage<'a> {
     notes: Vec<String>,
     tokens: Vec<TokenRow>,
     conversations: Vec<ConversationRow>,
+    /// `None`: the cluster does not answer.
+    chat_settings: Option<ChatSettings>,
     is_banned: bool,
     is_muted: bool,
     /// Time when an erasure ended. Empty: there was none, or it is still running.
@@ -367,8 +370,13 @@ pub(super) async fn show(
 ) -> Response {
     let t = ctx.t;
     let now_ms = unix_ms();
-    let (data, erasure) = join!(
-        load_user(&pages, &uid, !ctx.is_part_requested("all")),
+    let is_whole_page = !ctx.is_part_requested("all");
+    let chat_settings = async {
+        if is_whole_page { chat_settings::load(&pages, t, &uid, now_ms).await } else { Ok(ChatSettings::default()) }
+    };
+    let (chat_settings, data, erasure) = join!(
+        with_timeout(chat_settings),
+        load_user(&pages, &uid, is_whole_page),
         // The page of the erasure shows the error.
         async { pages.erasures.wait_for_report(&uid, Duration::ZERO).await.unwrap_or_default() }
     );
@@ -378,7 +386,7 @@ pub(super) async fn show(
     if data.gateway_down {
         warnings.push(t.gateway_unresponsive().to_owned());
     }
-    if data.stored.is_none() || data.conversations.is_none() {
+    if data.stored.is_none() || data.conversations.is_none() || chat_settings.is_none() {
         warnings.push(t.profile_cluster_down().to_owned());
     }
     let conns = data.conns.unwrap_or_default();
@@ -410,6 +418,7 @@ pub(super) async fn show(
             .map(|refused| refused_logins::RefusedRow::for_user_page(t, refused))
             .collect(),
         conversations: data.conversations.unwrap_or_default(),
+        chat_settings,
         is_banned: info.ban,
         is_muted: info.send_ban,
         erased_at: if erasure.done { datetime_html(erasure.finished * 1000) } else { String::new() },

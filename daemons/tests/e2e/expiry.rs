@@ -2,6 +2,7 @@
 //! with wrong clocks.
 
 mod notices;
+mod overdue;
 
 use std::path::Path;
 
@@ -14,8 +15,6 @@ use wk_testkit::http::Api;
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::poll::Poller;
 use wk_testkit::webhook_sink::WebhookSink;
-
-use crate::cluster::{start_three_nodes_with_env, wait_serving_node};
 
 pub(crate) const ENFORCE: &str = "retention: {enforceExpire: true}\n";
 
@@ -141,23 +140,4 @@ async fn key_also_applies_to_messages_from_before_it_and_to_a_backup() -> anyhow
     let api = restored.api().await?;
     wait_history(&api, "old", &["lasting"]).await?;
     wait_history(&api, "new", &[]).await
-}
-
-#[tokio::test]
-async fn messages_expire_after_a_failover() -> anyhow::Result<()> {
-    let [mut first, second, third] = start_three_nodes_with_env(ENFORCE, [&[], &[], &[]]).await?;
-    let api = second.api().await?;
-    let groups: Vec<String> = (0..8).map(|number| format!("group{number}")).collect();
-    for group in &groups {
-        Poller::DEFAULT.retry(async || send(&api, group, "lasting", 86_400).await).await?;
-    }
-    for group in &groups {
-        Poller::DEFAULT.retry(async || send(&api, group, "brief", 3).await).await?;
-    }
-    first.kill_all().await?;
-    wait_serving_node([(&second, 1002), (&third, 1003)]).await?;
-    for group in &groups {
-        wait_history(&third.api().await?, group, &["lasting"]).await?;
-    }
-    Ok(())
 }

@@ -34,10 +34,15 @@ pub const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 pub const CLIENT_BODY_BYTES_MAX: usize = 64 << 10;
 /// Like [`CLIENT_BODY_BYTES_MAX`], for an edit: a payload of the largest size in base64. Unit: bytes.
 pub const CLIENT_EDIT_BYTES_MAX: usize = 2 << 20;
+/// Like [`CLIENT_BODY_BYTES_MAX`], for a sync of conversations: it can name 10,000 chats with the longest ids. Unit:
+/// bytes.
+pub const CLIENT_SYNC_BODY_BYTES_MAX: usize = 6 << 20;
+/// Entries of `last_msg_seqs` on the port for clients. Parsed, many short ones would need more memory than the body.
+pub const CLIENT_SYNC_NAMES_MAX: usize = 100_000;
 /// Time limit for a client to download an answer. Without it, a very slow reader could hold the answer's memory
 /// forever.
 pub const CLIENT_RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
-/// Entries in an answer on the port for clients: messages, conversations, or members.
+/// Entries in a page on the port for clients: messages, conversations, or members.
 pub const CLIENT_PAGE_SIZE_MAX: u32 = 100;
 /// With `datasource.pull`, the members of a channel are read from the backend again when a user opens it after this
 /// time.

@@ -25,6 +25,7 @@ mod recalls;
 mod search;
 mod sign_out;
 mod streams;
+mod sync;
 
 const PERSON: u8 = 1;
 const GROUP: u8 = 2;

@@ -25,6 +25,16 @@ use crate::restrictions::check_uid;
 
 const INVALID_TOKEN: &str = "this is not the token of this user: log in again";
 
+/// Relation to a channel that a request requires of a user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Standing {
+    Anybody,
+    /// The user gets its messages, perhaps while on its deny list.
+    Receiver,
+    /// See [`authorize_read`].
+    Reader,
+}
+
 /// Converts a failed call to the rest of the node into [`ErrorCode::Unavailable`], which tells the client to retry.
 pub(crate) fn to_unavailable(text: &'static str) -> impl Fn(NodeError) -> ApiError {
     move |err| ApiError::Coded(ErrorCode::Unavailable, internal_error(text, &err).to_string().into())
@@ -127,11 +137,7 @@ pub async fn authorize_read(
     channel_id: &str,
     channel_type: u8,
 ) -> Result<ChannelView, ApiError> {
-    let kind = resolve_channel_strict(uid, channel_id, channel_type)?.kind;
-    let channel = ChannelKey::new(internal_id(kind, channel_id, uid), kind);
-    if channel.is_cmd() || channel_id.ends_with(CMD_SUFFIX) {
-        return Err(not_a_member_error());
-    }
+    let channel = resolve_chat(uid, channel_id, channel_type)?;
     let conversation_lookup = lookup_all(node, vec![conversation_query(uid, &channel)]);
     let is_receiver = is_receiver_of(node, uid, std::slice::from_ref(&channel), true);
     let (found, may_read) =
@@ -141,6 +147,33 @@ pub async fn authorize_read(
     }
     let deleted_seq = found.into_iter().next().and_then(|response| response.conversation).map_or(0, |row| row.deleted);
     Ok(ChannelView { channel, deleted_seq })
+}
+
+/// Finds the channel that a user names, and checks the user's standing in it.
+///
+/// # Errors
+/// Those of [`authorize_read`].
+pub async fn authorize_standing(
+    node: &dyn Node,
+    uid: &str,
+    channel_id: &str,
+    channel_type: u8,
+    standing: Standing,
+) -> Result<ChannelKey, ApiError> {
+    let channel = resolve_chat(uid, channel_id, channel_type)?;
+    if standing != Standing::Anybody {
+        let is_receiver = is_receiver_of(node, uid, std::slice::from_ref(&channel), standing == Standing::Reader).await;
+        if is_receiver.map_err(to_unavailable(CONVERSATIONS_READ_FAILED))? != [true] {
+            return Err(not_a_member_error());
+        }
+    }
+    Ok(channel)
+}
+
+fn resolve_chat(uid: &str, channel_id: &str, channel_type: u8) -> Result<ChannelKey, ApiError> {
+    let kind = resolve_channel_strict(uid, channel_id, channel_type)?.kind;
+    let channel = ChannelKey::new(internal_id(kind, channel_id, uid), kind);
+    if channel.is_cmd() || channel_id.ends_with(CMD_SUFFIX) { Err(not_a_member_error()) } else { Ok(channel) }
 }
 
 fn not_a_member_error() -> ApiError {
@@ -219,8 +252,31 @@ pub async fn authorize_write(
 ) -> Result<(), ApiError> {
     match permission_reason(node, uid, channel, person_allowlist_enabled).await? {
         Reason::SUCCESS => Ok(()),
-        _ => Err(ApiError::Coded(ErrorCode::MayNotWrite, "you may not write to this channel now".into())),
+        _ => Err(may_not_write_error()),
     }
+}
+
+/// Like [`authorize_write`], for a new reaction. With `channel.membersMayReact`, a member need not be on the allow
+/// list. That of a person still applies.
+///
+/// # Errors
+/// [`ErrorCode::MayNotWrite`] or [`ErrorCode::Unavailable`].
+pub async fn authorize_reaction(
+    node: &dyn Node,
+    config: &Config,
+    uid: &str,
+    channel: &ChannelKey,
+) -> Result<(), ApiError> {
+    match permission_reason(node, uid, channel, config.person_allowlist_enabled).await? {
+        Reason::SUCCESS => Ok(()),
+        // The allow list is checked last, so nothing else refuses the user.
+        Reason::NOT_IN_WHITELIST if config.members_may_react && channel.kind != ChannelType::PERSON => Ok(()),
+        _ => Err(may_not_write_error()),
+    }
+}
+
+fn may_not_write_error() -> ApiError {
+    ApiError::Coded(ErrorCode::MayNotWrite, "you may not write to this channel now".into())
 }
 
 /// Returns the reason code that a SEND of the user would get now, unless a hook or a plugin refuses it.

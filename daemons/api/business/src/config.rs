@@ -51,13 +51,15 @@ pub struct Config {
     pub datasource_pulls: Vec<wk_config::Pull>,
     /// `hooks.beforeSend`, without its secrets.
     pub before_send: wk_config::BeforeSend,
-    /// `conversation.userMaxCount`: maximum number of conversations that a user sees. The ones with the newest messages
-    /// are shown.
+    /// `conversation.userMaxCount`: maximum number of conversations in a list, besides the pinned ones. The ones with
+    /// the newest messages are shown.
     pub conversations_max: usize,
     /// `conversation.exact`.
     pub exact_conversations: bool,
     /// `channel.omitOpenStreams`.
     pub omit_open_streams: bool,
+    /// `channel.membersMayReact`.
+    pub members_may_react: bool,
     /// `disableCMDMessageSync`: users get no offline commands.
     pub offline_commands_disabled: bool,
     /// `alerts`: receivers of alerts for operators.
@@ -182,6 +184,7 @@ impl Config {
             conversations_max: usize::try_from(config.conversation.user_max_count).unwrap_or(usize::MAX),
             exact_conversations: config.conversation.exact,
             omit_open_streams: config.channel.omit_open_streams,
+            members_may_react: config.channel.members_may_react,
             offline_commands_disabled: config.disable_cmd_message_sync,
             alerts: config.alerts.clone(),
             node: NodeId(config.cluster.node_id.id),

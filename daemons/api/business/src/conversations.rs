@@ -6,14 +6,17 @@ mod badges;
 mod devices;
 mod list;
 mod membership;
+mod named;
 mod permits;
 mod positions;
 pub mod readers;
+mod removals;
 mod selection;
 pub mod settings;
 mod streams;
 mod sync;
 mod unread;
+mod version;
 
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::CallError;
@@ -126,23 +129,31 @@ impl<'a> ConversationPager<'a> {
         Ok(Some(rows))
     }
 
-    /// Reads all pages, and returns the `count` newest chats, newest first.
-    async fn collect_newest(mut self, count: usize) -> Result<Vec<ConversationEntry>, NodeError> {
+    /// Reads all pages, and returns the `count` newest chats and the pinned ones, newest first. The flag is true if
+    /// there are more.
+    async fn collect_newest(mut self, count: usize) -> Result<(Vec<ConversationEntry>, bool), NodeError> {
         let mut newest = Vec::new();
+        let mut is_cut = false;
         while let Some(mut rows) = self.next_page().await? {
             rows.retain(|(_, row)| is_chat(row));
             membership::retain_entitled(self.node, self.uid, pb::Kinds::Chat, &mut rows, |(_, row)| Some(row)).await?;
             newest.extend(load_entries(self.node, self.uid, rows).await?);
             if !self.has_more || newest.len() / 2 > count {
                 newest.sort_by_key(|entry| std::cmp::Reverse(entry.time_ms()));
-                if newest.len() > count {
-                    memory_budget::mark_truncated();
-                }
-                newest.truncate(count);
+                is_cut |= truncate_unpinned(&mut newest, count, |entry| Some(&entry.row));
             }
         }
-        Ok(newest)
+        if is_cut {
+            memory_budget::mark_truncated();
+        }
+        Ok((newest, is_cut))
     }
+}
+
+/// Keeps the first `count` chats, and all pinned ones after them. Returns whether a chat was removed.
+fn truncate_unpinned<T>(chats: &mut Vec<T>, count: usize, row_of: fn(&T) -> Option<&pb::Conversation>) -> bool {
+    let is_unpinned = |chat: &mut T| row_of(chat).is_none_or(|row| row.pinned_at == 0);
+    chats.extract_if(count.min(chats.len()).., is_unpinned).count() > 0
 }
 
 /// Sends a sync request to the cluster daemon, and advances it to the next batch. Returns the entries that the user
@@ -228,21 +239,25 @@ pub async fn read_recent_messages<T: Sync>(
     to_head_query: impl Fn(&T) -> pb::HeadQuery + Send + Sync,
     limit: u32,
 ) -> Result<Vec<pb::RecentMessages>, NodeError> {
-    read_remaining_messages(node, channels, Vec::with_capacity(channels.len()), to_head_query, limit).await
+    read_remaining_messages(node, channels, Vec::with_capacity(channels.len()), to_head_query, limit, usize::MAX).await
 }
 
-/// Like [`read_recent_messages`], when `found` already has the results for the first channels.
+/// Like [`read_recent_messages`], when `found` already has the results for the first channels. The result ends early
+/// when its messages have reached `bytes_max`.
 async fn read_remaining_messages<T: Sync>(
     node: &dyn Node,
     channels: &[T],
     mut found: Vec<pb::RecentMessages>,
     to_head_query: impl Fn(&T) -> pb::HeadQuery + Send + Sync,
     limit: u32,
+    bytes_max: usize,
 ) -> Result<Vec<pb::RecentMessages>, NodeError> {
     let mut bytes = records_bytes(&found);
     // Number of channels that were read with the full limit.
     let mut full_count = found.len();
-    while let Some(rest) = channels.get(found.len()..).filter(|rest| !rest.is_empty()) {
+    while bytes < bytes_max
+        && let Some(rest) = channels.get(found.len()..).filter(|rest| !rest.is_empty())
+    {
         let read = || {
             let channels = rest.iter().take(HEADS_PER_QUERY).map(&to_head_query).collect();
             node.call(pb::RecentRequest { channels, limit: next_message_limit(limit, bytes) })
@@ -298,7 +313,7 @@ pub async fn list_channels(
 ) -> Result<Vec<InternalChannel>, ApiError> {
     check_uid(uid, UID_EMPTY)?;
     let _permit = permits.acquire(uid).await;
-    let entries = ConversationPager::new(node, uid)
+    let (entries, _) = ConversationPager::new(node, uid)
         .collect_newest(conversations_max)
         .await
         .map_err(|err| internal_error(CONVERSATIONS_READ_FAILED, &err))?;
@@ -316,15 +331,15 @@ pub async fn list_newest(
     permits: &ReadPermits,
     uid: &str,
 ) -> Result<Vec<ConversationEntry>, NodeError> {
-    let mut entries = ConversationPager::new(node, uid).collect_newest(CONVERSATIONS_MAX + 1).await?;
-    if entries.len() > CONVERSATIONS_MAX {
-        entries.pop();
+    let (entries, is_cut) = ConversationPager::new(node, uid).collect_newest(CONVERSATIONS_MAX).await?;
+    if is_cut {
         permits.count_truncated();
     }
     Ok(entries)
 }
 
-/// The user's `count` newest chats whose channels are wanted, in no particular order, and whether there are more.
+/// The user's `count` newest and the pinned chats whose channels are wanted, in no particular order, and whether there
+/// are more.
 pub(crate) async fn newest_views(
     node: &dyn Node,
     uid: &str,
@@ -338,10 +353,10 @@ pub(crate) async fn newest_views(
         rows.extend(page.into_iter().filter(|(channel, row)| is_chat(row) && is_wanted(channel)));
         // The times are in the heads of the channels, which most users do not need to read.
         if rows.len() > count {
-            has_more = true;
             let mut entries = load_entries(node, uid, rows).await?;
             entries.sort_by_key(|entry| std::cmp::Reverse(entry.time_ms()));
-            rows = entries.into_iter().take(count).map(|entry| (entry.channel, entry.row)).collect();
+            has_more |= truncate_unpinned(&mut entries, count, |entry| Some(&entry.row));
+            rows = entries.into_iter().map(|entry| (entry.channel, entry.row)).collect();
         }
     }
     Ok((rows.into_iter().map(|(channel, row)| ChannelView { channel, deleted_seq: row.deleted }).collect(), has_more))

@@ -53,7 +53,14 @@ async fn follower_handles_3000_concurrent_syncs() -> anyhow::Result<()> {
     first.api().await?.create_group("g", &["ann", "bob"]).await?;
     sync_concurrently(&follower, r#"{"msg_count":1}"#).await?;
     // A request for a page is forwarded to the serving node.
-    sync_concurrently(&follower, r#"{"msg_count":1,"page":1}"#).await
+    sync_concurrently(&follower, r#"{"msg_count":1,"page":1}"#).await?;
+    // So is one that names 10,000 chats with the longest ids.
+    let url = format!("http://{}", follower.listener_addr("clients").await?);
+    let ann = wk_testkit::http::Api::for_user(url, "ann", &signed_token("ann", &json!({})))?;
+    let names: Vec<_> = (0..10_000).map(|number| format!("{number:0>512}:2:1")).collect();
+    let chats = ann.post_ok("/conversation/sync", &json!({"msg_count": 1, "last_msg_seqs": names.join("|")})).await?;
+    ensure!(chats[0]["channel_id"] == "g", "{chats}");
+    Ok(())
 }
 
 /// 3,000 apps ask for their conversations at once, while a backend sends a message.

@@ -95,6 +95,13 @@ pub(super) async fn last_visible_seqs(
     Ok(last_seqs)
 }
 
+/// Time from which a removed member may see no edit. `None`: the user was not removed. Unit: ms since 1970.
+pub(super) fn visible_edits_end_ms(row: Option<&pb::Conversation>) -> Option<i64> {
+    let row = row.filter(|row| row.membership() == Membership::Left)?;
+    // The time of the row is that of the removal, unless the user has acknowledged commands since.
+    Some(if row.commands == 0 { row.updated_at_ms } else { 0 })
+}
+
 fn known_membership(channel: &ChannelKey, row: Option<&pb::Conversation>) -> Membership {
     match row {
         // The membership says nothing about the sequences of a command log.

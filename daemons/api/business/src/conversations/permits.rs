@@ -44,6 +44,14 @@ pub struct ReadPermit {
     _permit: Arc<memory_budget::YieldablePermit>,
 }
 
+/// The conversations that the first page of a sync has selected.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Order {
+    pub(super) channels: Vec<ChannelKey>,
+    /// A limit has left out further ones.
+    pub(super) is_cut: bool,
+}
+
 impl ReadPermits {
     /// `truncated_reads` counts reads that leave conversations out.
     pub fn new(truncated_reads: IntCounter) -> Self {
@@ -105,12 +113,12 @@ impl ReadPermits {
 
     /// Caches the order of a user's conversations for the next pages. `cache_key` identifies the user, the filters and
     /// the page size.
-    pub fn cache_order(&self, cache_key: &str, order: Vec<ChannelKey>) {
+    pub(super) fn cache_order(&self, cache_key: &str, order: Order) {
         self.0.order_cache.lock().put(cache_key, order.into(), Instant::now());
     }
 
     /// Returns the order that an earlier page has cached.
-    pub fn cached_order(&self, cache_key: &str) -> Option<Arc<[ChannelKey]>> {
+    pub(super) fn cached_order(&self, cache_key: &str) -> Option<Arc<Order>> {
         self.0.order_cache.lock().get(cache_key, Instant::now())
     }
 
@@ -123,22 +131,22 @@ impl ReadPermits {
 /// Cached orders, limited by age and by the total number of channels. An empty order counts as one channel.
 #[derive(Debug, Default)]
 struct OrderCache {
-    by_key: HashMap<Box<str>, (Instant, Arc<[ChannelKey]>)>,
+    by_key: HashMap<Box<str>, (Instant, Arc<Order>)>,
     /// Sorted by age. A replaced order stays here until it expires.
     expiry_queue: VecDeque<(Instant, Box<str>)>,
     channel_count: usize,
 }
 
 impl OrderCache {
-    fn put(&mut self, key: &str, order: Arc<[ChannelKey]>, now: Instant) {
+    fn put(&mut self, key: &str, order: Arc<Order>, now: Instant) {
         self.remove(key);
-        self.channel_count += order.len().max(1);
+        self.channel_count += order.channels.len().max(1);
         self.by_key.insert(key.into(), (now, order));
         self.expiry_queue.push_back((now, key.into()));
         self.evict(now);
     }
 
-    fn get(&mut self, key: &str, now: Instant) -> Option<Arc<[ChannelKey]>> {
+    fn get(&mut self, key: &str, now: Instant) -> Option<Arc<Order>> {
         self.evict(now);
         self.by_key.get(key).map(|(_, order)| Arc::clone(order))
     }
@@ -163,7 +171,7 @@ impl OrderCache {
 
     fn remove(&mut self, key: &str) {
         if let Some((_, order)) = self.by_key.remove(key) {
-            self.channel_count -= order.len().max(1);
+            self.channel_count -= order.channels.len().max(1);
         }
     }
 }
@@ -176,8 +184,9 @@ mod tests {
 
     use super::*;
 
-    fn order(channels: usize) -> Arc<[ChannelKey]> {
-        (0..channels).map(|n| ChannelKey::new(n.to_string(), ChannelType::GROUP)).collect()
+    fn order(channels: usize) -> Arc<Order> {
+        let channels = (0..channels).map(|n| ChannelKey::new(n.to_string(), ChannelType::GROUP)).collect();
+        Arc::new(Order { channels, is_cut: false })
     }
 
     #[test]
@@ -189,7 +198,7 @@ mod tests {
         cache.put("b", order(1), start + ORDER_CACHE_TTL / 2);
         assert_eq!(cache.channel_count, 3);
         // The first order of "a" has expired, the second has not.
-        assert_eq!(cache.get("a", start + ORDER_CACHE_TTL).map(|order| order.len()), Some(2));
+        assert_eq!(cache.get("a", start + ORDER_CACHE_TTL).map(|order| order.channels.len()), Some(2));
         assert_eq!(cache.get("a", start + ORDER_CACHE_TTL * 2), None);
         assert_eq!((cache.channel_count, cache.by_key.len(), cache.expiry_queue.len()), (0, 0, 0));
     }

@@ -8,6 +8,7 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_proto::cluster::v1::{Kinds, Membership, MergeMode};
 use wk_telemetry::NeededKey;
+use wk_types::sync_filter::user_facing_id;
 use wk_types::{ChannelKey, ChannelType};
 
 use super::unread::{ReadPosition, read_seq_for_unread};
@@ -35,6 +36,15 @@ impl UnreadState<'_> {
     pub async fn notify_devices(&self, node: &dyn Node, uid: &str) {
         devices::notify(node, uid, "unreadClear", self).await;
     }
+}
+
+/// Parameter of the command about a deleted chat.
+#[derive(Debug, Serialize)]
+struct Deletion<'a> {
+    channel_id: &'a str,
+    channel_type: u8,
+    /// Newest message that is hidden. A newer one may reach a device before the command.
+    message_seq: u32,
 }
 
 /// Origin of a request.
@@ -75,7 +85,8 @@ pub async fn set_unread_for_user<'a>(
     }))
 }
 
-/// `POST /conversations/delete`: hides the conversation until there is a newer message.
+/// `POST /conversations/delete`: hides the conversation until there is a newer message, and notifies the user's online
+/// devices.
 pub async fn delete(node: &dyn Node, request: DeleteConversation) -> Result<Status, ApiError> {
     check_uid(&request.uid, "Uid cannot be empty")?;
     let channel = resolve_channel(&request.uid, &request.channel_id, request.channel_type)?;
@@ -90,6 +101,10 @@ pub async fn delete_for_user(node: &dyn Node, uid: &str, channel: &ChannelKey) -
     {
         propose(node, uid, channel, mode, pb::ConversationChange { deleted: Some(head.last), ..Default::default() })
             .await?;
+        // Also if the chat was already deleted: this may be the retry of a request that has notified nobody.
+        let channel_id = user_facing_id(uid, &channel.id, channel.kind);
+        let deletion = Deletion { channel_id, channel_type: channel.kind.0, message_seq: head.last };
+        devices::notify(node, uid, "conversationDeleted", &deletion).await;
     }
     Ok(Status::OK)
 }

@@ -2,81 +2,52 @@
 //! (`docs/reference/semantics.md` §7.2).
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::ops::Range;
 
-use wk_os::clock::millis_i64;
 use wk_proto::cluster::v1 as pb;
+use wk_types::ChannelKey;
 
-use super::{ReadPermits, ReadPosition, next_sync_batch, read_recent_messages, unread_query};
+use super::named::NamedChats;
+use super::permits::Order;
+use super::removals::{forgotten_entries, unlisted_channels};
+use super::version::Filter;
+use super::{ReadPermits, ReadPosition, next_sync_batch, read_recent_messages, truncate_unpinned, unread_query};
 use crate::dto::ConversationSync;
 use crate::infra::memory_budget;
-use crate::limits::{ORDER_CACHE_TTL, SYNC_CLOCK_TOLERANCE};
+use crate::limits::SYNC_CHANNELS_MAX;
 use crate::node::queries::{channel_ref, to_channel_key};
 use crate::node::{Node, NodeError};
 
 /// Default and maximum number of conversations on a page.
 const PAGE_SIZE_DEFAULT: usize = 100;
 const PAGE_SIZE_MAX: usize = 500;
-const NS_PER_MS: i64 = 1_000_000;
 
 /// A part of a user's conversations. It may be short or empty although more follow.
 #[derive(Debug, Default)]
 pub(super) struct Page<T> {
     pub(super) items: Vec<T>,
     pub(super) has_more: bool,
+    /// A limit has left out conversations, which no later page has either.
+    pub(super) is_cut: bool,
 }
 
-/// The conversations that a request wants.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Filter {
-    All,
-    /// COMPAT: those with messages above the read position. The user's own messages do not move it.
-    AboveReadPosition,
-    /// Those with an unread count above 0.
-    Unread,
-    /// Like `AboveReadPosition`, and those whose state has changed since this time. Unit: ms since 1970.
-    ChangedSince(i64),
-}
-
-impl Filter {
-    pub(super) fn new(request: &ConversationSync, is_exact: bool, now_ms: i64) -> Self {
-        let since_ms = request.version / NS_PER_MS - millis_i64(SYNC_CLOCK_TOLERANCE);
-        match (request.only_unread == 1, is_exact) {
-            (true, true) => Self::Unread,
-            (false, _) if request.version <= 0 => Self::All,
-            // The version is from a clock that was ahead, so any change may be newer.
-            (false, true) if since_ms > now_ms => Self::ChangedSince(1),
-            // COMPAT: a small version, such as 1, is not a time.
-            (false, true) if since_ms > 0 => Self::ChangedSince(since_ms),
-            _ => Self::AboveReadPosition,
-        }
-    }
-
-    /// Whether an entry can match, before its unread messages are counted.
-    fn may_match(self, entry: &pb::SyncEntry) -> bool {
-        let Some(after_seq) = entry.after_seq else { return false };
-        let read_seq = entry.conversation.as_ref().map_or(0, |row| row.read);
-        match self {
-            Self::All => true,
-            // Devices share the cached order, and another one may have fewer messages. So `last_msg_seqs` removes no
-            // unread conversation here.
-            Self::AboveReadPosition | Self::Unread => entry.last_seq > after_seq.min(read_seq),
-            Self::ChangedSince(_) => is_returned(entry),
-        }
+/// Whether an entry can match, before its unread messages are counted.
+fn may_match(filter: Filter, entry: &pb::SyncEntry) -> bool {
+    let Some(after_seq) = entry.after_seq else { return false };
+    let read_seq = entry.conversation.as_ref().map_or(0, |row| row.read);
+    match filter {
+        Filter::All => true,
+        // Devices share the cached order, and another one may have fewer messages. So `last_msg_seqs` removes no unread
+        // conversation here.
+        Filter::AboveReadPosition | Filter::Unread => entry.last_seq > after_seq.min(read_seq),
+        Filter::ChangedSince(_) | Filter::UnnamedOrChangedSince(_) => is_returned(entry),
     }
 }
 
 /// Whether the client lacks messages or the state of this entry.
 pub(super) fn is_returned(entry: &pb::SyncEntry) -> bool {
     entry.has_new_state || entry.after_seq.is_some_and(|after_seq| entry.last_seq > after_seq)
-}
-
-/// The `version` of a response with `conversation.exact`. The client has all changes from before this time. Later pages
-/// have only the conversations that the first one has selected, so their version must not be newer than its.
-pub(super) fn response_version(page: i64, now_ms: i64) -> i64 {
-    let order_age_ms = if page > 1 { millis_i64(ORDER_CACHE_TTL) } else { 0 };
-    (now_ms - order_age_ms).saturating_mul(NS_PER_MS)
 }
 
 /// Range of conversations on a page. Page 0 has all of them.
@@ -98,8 +69,9 @@ pub(super) async fn select_page(
     filter: Filter,
     message_limit: u32,
 ) -> Result<Page<pb::SyncEntry>, NodeError> {
+    let uid = request.uid.as_str();
     let excluded_types = &request.exclude_channel_types.0;
-    let since_ms = if let Filter::ChangedSince(since_ms) = filter { since_ms } else { 0 };
+    let since_ms = filter.since_ms().unwrap_or(0);
     let range_for = |count| page_range(count, request.page, request.page_size);
     let mut query = pb::ConversationSyncRequest {
         uid: request.uid.clone(),
@@ -112,72 +84,101 @@ pub(super) async fn select_page(
         },
         message_limit,
         last_msg_seqs: request.last_msg_seqs.clone(),
-        only_unread: filter != Filter::All,
+        only_unread: !matches!(filter, Filter::All | Filter::UnnamedOrChangedSince(_)),
         since_ms,
         include_removed: request.include_removed && since_ms > 0,
         red_dot_only: node.status().exact_conversations,
         excluded_types: excluded_types.clone(),
         ..pb::ConversationSyncRequest::default()
     };
+    let reports_forgotten = query.include_removed && filter == Filter::EVERY_STATE;
     // Devices of one user may read lists with different filters and page sizes at the same time.
-    let filters = (filter, query.include_removed, excluded_types.iter().collect::<BTreeSet<_>>());
-    let cache_key = || format!("{} {filters:?} {}", request.page_size, request.uid);
+    let version = if since_ms > 0 { request.version } else { 0 };
+    let filters = (filter, version, query.include_removed, excluded_types.iter().collect::<BTreeSet<_>>());
+    let cache_key = || format!("{} {filters:?} {uid}", request.page_size);
     if request.page > 1
         && let Some(order) = permits.cached_order(&cache_key())
     {
-        query.channels = order.get(range_for(order.len())).unwrap_or_default().iter().map(channel_ref).collect();
-        let entries = if query.channels.is_empty() { Vec::new() } else { next_sync_batch(node, &mut query).await? };
-        // A chat may have been read since the order was cached.
-        let items = match filter {
-            Filter::Unread => keep_most_needed(node, &query.uid, entries, filter, conversations_max).await?,
-            _ => entries,
-        };
-        return Ok(Page { items, has_more: range_for(order.len()).end < order.len() });
+        let range = range_for(order.channels.len());
+        let channels = order.channels.get(range.clone()).unwrap_or_default();
+        query.channels = channels.iter().map(channel_ref).collect();
+        let mut items = if channels.is_empty() { Vec::new() } else { next_sync_batch(node, &mut query).await? };
+        if filter == Filter::Unread {
+            // A chat may have been read since the order was cached.
+            items = sort_by_need(node, uid, items, filter).await?;
+            items.sort_by_key(|entry| Reverse(entry.last_ms));
+        }
+        if reports_forgotten {
+            let listed: HashSet<_> = items.iter().filter_map(entry_channel).collect();
+            let unlisted: Vec<_> = channels.iter().filter(|channel| !listed.contains(*channel)).cloned().collect();
+            items.extend(forgotten_entries(node, uid, &unlisted).await?);
+        }
+        return Ok(Page { items, has_more: range.end < order.channels.len(), is_cut: order.is_cut });
     }
-    let mut entries = matching_entries(node, query, filter, conversations_max).await?;
+    let named = NamedChats::new(uid, &request.last_msg_seqs);
+    let Page { items: mut entries, mut is_cut, .. } =
+        matching_entries(node, query, &named, filter, conversations_max).await?;
+    if reports_forgotten {
+        let mut unlisted = unlisted_channels(uid, &named, &entries);
+        is_cut |= unlisted.len() > SYNC_CHANNELS_MAX;
+        unlisted.truncate(SYNC_CHANNELS_MAX);
+        entries.extend(forgotten_entries(node, uid, &unlisted).await?);
+    }
+    if is_cut {
+        memory_budget::mark_truncated();
+    }
     let range = range_for(entries.len());
     // If nothing has changed, the order is unknown, and another device may be reading the pages of the cached one.
     if request.page > 0 && (!entries.is_empty() || request.page == 1 && permits.cached_order(&cache_key()).is_none()) {
         let is_only_page = range == (0..entries.len());
-        let channels = entries.iter().filter_map(|entry| entry.conversation.as_ref()?.channel.as_ref());
-        let order = if is_only_page { Vec::new() } else { channels.map(to_channel_key).collect() };
-        permits.cache_order(&cache_key(), order);
+        let channels = if is_only_page { Vec::new() } else { entries.iter().filter_map(entry_channel).collect() };
+        permits.cache_order(&cache_key(), Order { channels, is_cut });
     }
-    Ok(Page { has_more: range.end < entries.len(), items: entries.drain(range).collect() })
+    Ok(Page { has_more: range.end < entries.len(), items: entries.drain(range).collect(), is_cut })
 }
 
-/// Reads all batches of a query, and returns at most `count` entries that match the filter, newest first.
+/// Reads all batches of a query, and returns the entries that match the filter, newest first. At most `count` of them
+/// are neither pinned nor [exempt](is_exempt).
 async fn matching_entries(
     node: &dyn Node,
     mut query: pb::ConversationSyncRequest,
+    named: &NamedChats<'_>,
     filter: Filter,
     count: usize,
-) -> Result<Vec<pb::SyncEntry>, NodeError> {
+) -> Result<Page<pb::SyncEntry>, NodeError> {
     let mut entries = Vec::new();
+    let mut is_cut = false;
     loop {
-        entries.extend(next_sync_batch(node, &mut query).await?.into_iter().filter(|entry| filter.may_match(entry)));
+        entries.extend(next_sync_batch(node, &mut query).await?.into_iter().filter(|entry| may_match(filter, entry)));
         entries.sort_by_key(|entry| Reverse(entry.last_ms));
-        if filter == Filter::Unread || filter != Filter::All && entries.len() > count {
-            entries = keep_most_needed(node, &query.uid, entries, filter, count).await?;
+        if filter == Filter::Unread || entries.len() > count {
+            let exempt: Vec<_> = entries.extract_if(.., |entry| is_exempt(filter, named, entry)).collect();
+            if filter == Filter::Unread || filter != Filter::All && entries.len() > count {
+                entries = sort_by_need(node, &query.uid, entries, filter).await?;
+            }
+            is_cut |= truncate_unpinned(&mut entries, count, |entry| entry.conversation.as_ref());
+            entries.extend(exempt);
+            entries.sort_by_key(|entry| Reverse(entry.last_ms));
         }
-        if entries.len() > count {
-            memory_budget::mark_truncated();
-        }
-        entries.truncate(count);
         if query.after.is_none() {
-            return Ok(entries);
+            return Ok(Page { items: entries, has_more: false, is_cut });
         }
     }
 }
 
-/// Counts the unread messages, and applies [`Filter::Unread`]. Then reduces the sorted entries to `count`, so that
-/// newer chats which are read displace no unread or removed one.
-async fn keep_most_needed(
+/// An incremental sync cuts only chats that the client can name next time, so that its repetition progresses.
+fn is_exempt(filter: Filter, named: &NamedChats<'_>, entry: &pb::SyncEntry) -> bool {
+    let is_removal = entry.last_seq == 0;
+    filter.since_ms().is_some() && (is_removal || named.seq(entry).is_some())
+}
+
+/// Counts the unread messages, and applies [`Filter::Unread`]. Then moves the entries that the client needs most to the
+/// front, so that newer chats which are read displace no unread one.
+async fn sort_by_need(
     node: &dyn Node,
     uid: &str,
     entries: Vec<pb::SyncEntry>,
     filter: Filter,
-    count: usize,
 ) -> Result<Vec<pb::SyncEntry>, NodeError> {
     let without_head: Vec<_> = entries.iter().filter(|entry| entry.recent.is_none()).collect();
     let heads =
@@ -189,19 +190,18 @@ async fn keep_most_needed(
         let head = entry.recent.as_ref().or_else(|| heads.next()).and_then(|recent| recent.head).unwrap_or_default();
         let is_unread = entry.conversation.as_ref().is_some_and(|row| ReadPosition::from(row).unread_count(&head) > 0);
         if is_unread || filter != Filter::Unread {
-            ranked.push(((is_returned(&entry), entry.has_new_state, is_unread || entry.last_seq == 0), entry));
+            ranked.push(((is_returned(&entry), entry.has_new_state, is_unread), entry));
         }
     }
     ranked.sort_by_key(|(rank, _)| Reverse(*rank));
-    if ranked.len() > count {
-        memory_budget::mark_truncated();
-    }
-    ranked.truncate(count);
-    ranked.sort_by_key(|(_, entry)| Reverse(entry.last_ms));
     Ok(ranked.into_iter().map(|(_, entry)| entry).collect())
 }
 
-fn entry_unread_query(node: &dyn Node, uid: &str, entry: &pb::SyncEntry) -> Option<pb::HeadQuery> {
+fn entry_channel(entry: &pb::SyncEntry) -> Option<ChannelKey> {
+    entry.conversation.as_ref()?.channel.as_ref().map(to_channel_key)
+}
+
+pub(super) fn entry_unread_query(node: &dyn Node, uid: &str, entry: &pb::SyncEntry) -> Option<pb::HeadQuery> {
     let row = entry.conversation.as_ref()?;
     Some(unread_query(node, uid, &to_channel_key(row.channel.as_ref()?), row))
 }
@@ -210,18 +210,28 @@ fn entry_unread_query(node: &dyn Node, uid: &str, entry: &pb::SyncEntry) -> Opti
 mod tests {
     use super::*;
 
+    fn group_entry(id: &str, last_seq: u32, pinned_at: i64) -> pb::SyncEntry {
+        let channel = Some(pb::ChannelRef { id: id.into(), r#type: 2 });
+        let conversation = Some(pb::Conversation { channel, pinned_at, ..Default::default() });
+        pb::SyncEntry { conversation, last_seq, ..Default::default() }
+    }
+
     #[test]
-    fn version_selects_the_filter() {
-        let now_ms = 1_800_000_000_000;
-        let filter =
-            |version, is_exact| Filter::new(&ConversationSync { version, ..Default::default() }, is_exact, now_ms);
-        assert_eq!(filter(0, true), Filter::All);
-        assert_eq!(filter(i64::MIN, true), Filter::All);
-        assert_eq!(filter(1, true), Filter::AboveReadPosition);
-        assert_eq!(filter(response_version(1, now_ms), false), Filter::AboveReadPosition);
-        assert_eq!(filter(response_version(1, now_ms), true), Filter::ChangedSince(now_ms - 5_000));
-        assert_eq!(filter(response_version(2, now_ms), true), Filter::ChangedSince(now_ms - 35_000));
-        assert_eq!(filter(i64::MAX, true), Filter::ChangedSince(1));
+    fn incremental_sync_cuts_neither_named_chats_nor_removals() {
+        let named = NamedChats::new("ann", "held:2:1|other:1:1");
+        let entries = [group_entry("held", 1, 0), group_entry("left", 0, 0), group_entry("other", 1, 0)];
+        let exemptions = |filter| entries.each_ref().map(|entry| is_exempt(filter, &named, entry));
+        assert_eq!(exemptions(Filter::ChangedSince(9)), [true, true, false]);
+        assert_eq!(exemptions(Filter::All), [false; 3]);
+    }
+
+    #[test]
+    fn pinned_chats_displace_no_other() {
+        let all = [group_entry("new", 1, 0), group_entry("old", 1, 0), group_entry("pinned", 1, 7)];
+        let mut entries = all.to_vec();
+        assert!(!truncate_unpinned(&mut entries, 2, |entry| entry.conversation.as_ref()));
+        assert!(truncate_unpinned(&mut entries, 1, |entry| entry.conversation.as_ref()));
+        assert_eq!(entries, [all[0].clone(), all[2].clone()]);
     }
 
     #[test]

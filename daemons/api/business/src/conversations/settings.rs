@@ -10,7 +10,7 @@ use super::{
     ConversationPager, ReadPermits, check_channel_fields, check_uid_field, devices, positions, read_rows,
     require_chat_state_level,
 };
-use crate::access::to_unavailable;
+use crate::access::{Standing, to_unavailable};
 use crate::dto::{ChangeConversationSettings, ConversationSettings};
 use crate::error::{ApiError, CONVERSATIONS_READ_FAILED};
 use crate::limits::CONVERSATION_SETTINGS_MAX;
@@ -46,7 +46,17 @@ impl<'a> SettingsChange<'a> {
         Err(ApiError::bad_request(problem))
     }
 
-    /// `POST /conversations/settings`, for a channel that the user may read.
+    /// Anybody may remove settings. A denied member still gets pushes, and so may mute them.
+    pub fn required_standing(&self) -> Standing {
+        match (self.0.muted_until.unwrap_or(0), self.0.pinned_at.unwrap_or(0)) {
+            (0, 0) => Standing::Anybody,
+            (_, 0) => Standing::Receiver,
+            _ => Standing::Reader,
+        }
+    }
+
+    /// `POST /conversations/settings`, for a channel in which the user has the [required
+    /// standing](Self::required_standing).
     pub async fn apply(
         self,
         node: &dyn Node,
@@ -93,8 +103,8 @@ async fn read_active(
     Ok(active)
 }
 
-/// Refuses one chat too many. Groups that the user has left do not count, because the user cannot change their
-/// settings. Concurrent requests can exceed the limit by their number.
+/// Refuses one chat too many. Groups that the user has left do not count, because no list shows them. Concurrent
+/// requests can exceed the limit by their number.
 fn check_limit(active: &[(ChannelKey, pb::Conversation)], channel: &ChannelKey) -> Result<(), ApiError> {
     let count = active.iter().filter(|(_, row)| row.membership() != Membership::Left).count();
     if count < CONVERSATION_SETTINGS_MAX || active.iter().any(|(other, _)| other == channel) {

@@ -5,17 +5,20 @@ use wk_types::limits::ID_BYTES_MAX;
 use wk_types::sync_filter::user_facing_id;
 use wk_types::{ChannelKey, ChannelType};
 
-use super::membership::last_visible_seqs;
-use super::selection::{Filter, Page, is_returned, response_version, select_page};
+use super::membership::{last_visible_seqs, visible_edits_end_ms};
+use super::named::NamedChats;
+use super::removals::to_removal;
+use super::selection::{Page, entry_unread_query, is_returned, select_page};
 use super::streams::{MESSAGES_READ_FAILED, with_stream_state};
+use super::version::{Filter, response_version};
 use super::{
-    CHANNEL_EMPTY, ConversationEntry, ReadPermits, UID_EMPTY, check_uid, head_query, is_chat, next_message_limit,
+    CHANNEL_EMPTY, ConversationEntry, ReadPermits, UID_EMPTY, check_uid, head_query, load_entries, next_message_limit,
     read_recent_messages, read_remaining_messages, read_rows, resolve_channel, seq_count, unread_query,
     with_channel_key,
 };
 use crate::channel_log::{decode_messages, set_channel_id};
 use crate::dto::{
-    ChannelSyncCursor, Conversation, ConversationSync, RecentMessages, RecentMessagesRequest, Removal,
+    ChannelSyncCursor, Conversation, ConversationSync, MessageResp, RecentMessages, RecentMessagesRequest,
     SyncByChannelsRequest,
 };
 use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, internal_error};
@@ -26,11 +29,20 @@ use crate::limits::{SYNC_CHANNELS_MAX, SYNC_LIMIT_MAX};
 use crate::node::{Node, NodeError};
 use crate::{history, history_start};
 
+const SYNC_CUT_BYTES_FACTOR: usize = 8;
 const ROWS_READ_FAILED: &str = "获取会话失败！";
 /// Default number of messages for each channel.
 const MESSAGE_COUNT_DEFAULT: u32 = 15;
 
-/// `POST /conversation/sync`: returns the conversations that the client lacks, at most `conversations_max`.
+/// Result of [`read_messages`].
+struct Responses {
+    conversations: Vec<(ChannelKey, Conversation)>,
+    /// The entries whose messages do not fit into the response.
+    over_limit: Vec<pb::SyncEntry>,
+}
+
+/// `POST /conversation/sync`: returns the conversations that the client lacks. `conversations_max` limits them, see
+/// [`select_page`].
 pub async fn sync(
     node: &dyn Node,
     permits: &ReadPermits,
@@ -52,26 +64,45 @@ pub(super) async fn sync_page(
     let _permit = permits.acquire(uid).await;
     // Taken before the read, so that a change during the read is newer than the version.
     let now_ms = node.status().clock.now_ms();
-    let filter = Filter::new(&request, node.status().exact_conversations, now_ms);
+    let is_exact = node.status().exact_conversations;
+    let filter = Filter::new(&request, is_exact, now_ms);
     let page = select_page(node, permits, conversations_max, &request, filter, limit).await;
-    let Page { items: mut entries, has_more } = page.map_err(|err| internal_error(CONVERSATIONS_READ_FAILED, &err))?;
+    let Page { items: mut entries, has_more, is_cut } =
+        page.map_err(|err| internal_error(CONVERSATIONS_READ_FAILED, &err))?;
     entries.retain(is_returned);
     let removed: Vec<_> = entries.extract_if(.., |entry| entry.last_seq == 0).collect();
-    let conversations = read_messages(node, uid, entries, limit).await;
-    let conversations = conversations.map_err(|err| internal_error(MESSAGES_READ_FAILED, &err))?;
+    // Only such a sync can be continued after a cut.
+    let bytes_max = if is_exact && request.page <= 0 {
+        memory_budget::response_bytes_max().saturating_mul(SYNC_CUT_BYTES_FACTOR)
+    } else {
+        usize::MAX
+    };
+    let named = NamedChats::new(uid, &request.last_msg_seqs);
+    let to_api_error = |err: NodeError| internal_error(MESSAGES_READ_FAILED, &err);
+    let Responses { conversations, over_limit } =
+        read_messages(node, uid, entries, &named, limit, bytes_max).await.map_err(to_api_error)?;
     let mut conversations =
         with_stream_state(node, uid, conversations, request.omit_open_streams == Some(true)).await?;
     conversations.retain(|conversation| !conversation.recents.is_empty());
+    let lacks_messages = over_limit.iter().any(|entry| !has_newest_message(&named, entry));
+    if !over_limit.is_empty() {
+        memory_budget::mark_truncated();
+        if !lacks_messages {
+            conversations.extend(Box::pin(read_states(node, uid, over_limit)).await.map_err(to_api_error)?);
+        }
+    }
     conversations.extend(removed.into_iter().filter_map(|entry| to_removal(uid, entry)));
+    let is_cut = is_cut || lacks_messages;
+    let version = response_version(&request, filter, is_cut, now_ms);
     for conversation in &mut conversations {
-        if node.status().exact_conversations {
-            conversation.version = response_version(request.page, now_ms);
+        if is_exact {
+            conversation.version = version;
         }
         if request.login_uid == request.uid {
             set_channel_id(&mut conversation.recents, &conversation.channel_id);
         }
     }
-    Ok(Page { items: conversations, has_more })
+    Ok(Page { items: conversations, has_more, is_cut })
 }
 
 /// Number of messages for each channel. `None`: no messages are wanted.
@@ -80,41 +111,55 @@ fn parse_message_limit(count: i64) -> Option<u32> {
     Some(u32::try_from(count.min(SYNC_LIMIT_MAX)).unwrap_or(u32::MAX))
 }
 
-/// Builds the response for a conversation that has left the list.
-fn to_removal(uid: &str, entry: pb::SyncEntry) -> Option<Conversation> {
-    let (channel, row) = with_channel_key(entry.conversation?)?;
-    Some(Conversation {
-        channel_id: user_facing_id(uid, &channel.id, channel.kind).to_owned(),
-        channel_type: channel.kind.0,
-        removed: Some(if is_chat(&row) { Removal::Deleted } else { Removal::Left }),
-        ..Conversation::default()
-    })
-}
-
-/// Builds the responses for the changed conversations. Reads the messages that the entries do not contain yet.
+/// Builds the responses for the changed conversations, in their order. Reads the messages that the entries do not
+/// contain yet, up to about `bytes_max`.
 async fn read_messages(
     node: &dyn Node,
     uid: &str,
     entries: Vec<pb::SyncEntry>,
+    named: &NamedChats<'_>,
     limit: u32,
-) -> Result<Vec<(ChannelKey, Conversation)>, NodeError> {
-    let mut changed = Vec::with_capacity(entries.len());
-    let mut recents = Vec::with_capacity(entries.len());
-    for pb::SyncEntry { conversation, after_seq, recent, .. } in entries {
-        let Some(after_seq) = after_seq else { continue };
-        let Some((channel, row)) = conversation.and_then(with_channel_key) else { continue };
-        if recents.len() == changed.len() {
-            recents.extend(recent);
-        }
-        changed.push((ConversationEntry { channel, row, head: pb::Head::default() }, after_seq));
+    bytes_max: usize,
+) -> Result<Responses, NodeError> {
+    let is_wanted = |entry: &pb::SyncEntry| entry.after_seq.is_some() && entry.conversation.is_some();
+    let mut entries: Vec<_> = entries.into_iter().filter(is_wanted).enumerate().collect();
+    if bytes_max < usize::MAX && entries.iter().any(|(_, entry)| entry.recent.is_none()) {
+        // Messages that the client lacks are read first, so that the repetition of a cut sync progresses.
+        entries.sort_by_cached_key(|(_, entry)| (entry.recent.is_none(), has_newest_message(named, entry)));
     }
-    let to_query = |(entry, after_seq): &(ConversationEntry, u32)| pb::HeadQuery {
-        after_seq: *after_seq,
+    let mut recents = Vec::with_capacity(entries.len());
+    recents.extend(entries.iter_mut().map_while(|(_, entry)| entry.recent.take()));
+    let to_query = |(_, entry): &(usize, pb::SyncEntry)| pb::HeadQuery {
+        after_seq: entry.after_seq(),
         find_mention: true,
-        ..unread_query(node, uid, &entry.channel, &entry.row)
+        ..entry_unread_query(node, uid, entry).unwrap_or_default()
     };
-    let recents = read_remaining_messages(node, &changed, recents, to_query, limit).await?;
-    changed.into_iter().zip(&recents).map(|((entry, _), recent)| to_conversation(uid, entry, recent)).collect()
+    let recents = read_remaining_messages(node, &entries, recents, to_query, limit, bytes_max).await?;
+    let over_limit = entries.drain(recents.len().min(entries.len())..).map(|(_, entry)| entry).collect();
+    let mut read: Vec<_> = entries.into_iter().zip(recents).collect();
+    read.sort_by_key(|((position, _), _)| *position);
+    let mut conversations = Vec::with_capacity(read.len());
+    for ((_, entry), recent) in read {
+        let Some((channel, row)) = entry.conversation.and_then(with_channel_key) else { continue };
+        let entry = ConversationEntry { channel, row, head: pb::Head::default() };
+        conversations.push(to_conversation(uid, entry, &recent)?);
+    }
+    Ok(Responses { conversations, over_limit })
+}
+
+fn has_newest_message(named: &NamedChats<'_>, entry: &pb::SyncEntry) -> bool {
+    named.seq(entry).is_some_and(|seq| seq >= entry.last_seq)
+}
+
+/// Builds responses without messages.
+async fn read_states(node: &dyn Node, uid: &str, entries: Vec<pb::SyncEntry>) -> Result<Vec<Conversation>, NodeError> {
+    let rows = entries.iter().filter_map(|entry| with_channel_key(entry.conversation.clone()?)).collect();
+    let mut conversations = Vec::with_capacity(entries.len());
+    for (loaded, entry) in load_entries(node, uid, rows).await?.into_iter().zip(entries) {
+        let (_, state) = to_conversation(uid, loaded, &pb::RecentMessages::default())?;
+        conversations.push(Conversation { last_msg_seq: entry.last_seq, timestamp: entry.last_ms / 1000, ..state });
+    }
+    Ok(conversations)
 }
 
 /// Builds the response for one conversation. The head in `recent` is newer than the head in `entry`, so it is
@@ -173,6 +218,7 @@ pub async fn sync_channels(
     let hidden_seqs =
         history_start::hidden_seqs(node, uid, &channels.iter().collect::<Vec<_>>()).await.map_err(to_api_error)?;
     let last_seqs = last_visible_seqs(node, uid, &rows).await.map_err(to_api_error)?;
+    let edit_ends: Vec<_> = rows.iter().map(|(_, row)| visible_edits_end_ms(row.as_ref())).collect();
     let mut entries = Vec::with_capacity(rows.len());
     for (((channel, row), after_seq), up_to_seq) in rows.into_iter().zip(hidden_seqs).zip(last_seqs) {
         let mut row = row.unwrap_or_default();
@@ -189,7 +235,20 @@ pub async fn sync_channels(
     let conversations =
         entries.into_iter().zip(&recents).map(|((_, entry), recent)| to_conversation(uid, entry, recent));
     let conversations = conversations.collect::<Result<_, _>>().map_err(to_api_error)?;
-    with_stream_state(node, uid, conversations, request.omit_open_streams == Some(true)).await
+    let mut conversations =
+        with_stream_state(node, uid, conversations, request.omit_open_streams == Some(true)).await?;
+    for (conversation, end_ms) in conversations.iter_mut().zip(edit_ends) {
+        if let Some(end_ms) = end_ms {
+            conversation.recents.retain(|message| !is_edited_since(message, end_ms));
+            conversation.describe_newest_message();
+        }
+    }
+    Ok(conversations)
+}
+
+/// The text from before an edit is not kept, so a reader who may not see the edit does not get the message.
+fn is_edited_since(message: &MessageResp, time_ms: i64) -> bool {
+    message.updated_at_ms.is_some_and(|edited_ms| edited_ms >= time_ms)
 }
 
 /// `POST /conversation/syncMessages`: returns messages of channels, from a given sequence on. Channels are named by
@@ -214,18 +273,21 @@ pub async fn sync_messages(
         let after_seq = u32::try_from(cursor.last_msg_seq.saturating_sub(1)).unwrap_or(u32::MAX);
         queries.push(head_query(uid, channel, after_seq.max(hidden_seq)));
     }
+    let mut edit_ends = Vec::new();
     if (1..=ID_BYTES_MAX).contains(&uid.len()) {
         let rows = read_rows(node, uid, &channels).await.map_err(to_api_error)?;
         let last_seqs = last_visible_seqs(node, uid, &rows).await.map_err(to_api_error)?;
         for ((query, last_seq), (_, row)) in queries.iter_mut().zip(last_seqs).zip(&rows) {
             // COMPAT: backends also name users who have no conversation with the channel, such as a sender.
             query.up_to_seq = if row.is_some() { last_seq } else { None };
+            edit_ends.push(visible_edits_end_ms(row.as_ref()));
         }
     }
     let newest_first = request.order_by_last == 1;
     let recents = read_recent_messages(node, &queries, Clone::clone, if newest_first { limit } else { 0 });
     let mut response = Vec::with_capacity(channels.len());
     let mut bytes = 0;
+    let mut edit_ends = edit_ends.into_iter();
     for ((channel, query), recent) in channels.iter().zip(&queries).zip(recents.await.map_err(to_api_error)?) {
         let mut messages = if newest_first {
             let mut messages = decode_messages(channel, &recent.records).map_err(to_api_error)?;
@@ -240,6 +302,9 @@ pub async fn sync_messages(
             history::read_oldest(node, channel, u64::from(query.after_seq) + 1, limit).await.map_err(to_api_error)?
         };
         messages.retain(|message| query.up_to_seq.is_none_or(|last_seq| message.message_seq <= last_seq.into()));
+        if let Some(end_ms) = edit_ends.next().flatten() {
+            messages.retain(|message| !is_edited_since(message, end_ms));
+        }
         bytes += messages.iter().map(|message| message.payload.len()).sum::<usize>();
         fill_stream_state(node, select_stream_messages(channel, &mut messages).collect(), "")
             .await

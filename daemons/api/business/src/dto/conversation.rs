@@ -238,7 +238,8 @@ pub struct Conversation {
     /// Newest sequence that counts as read.
     pub readed_to_msg_seq: u32,
     /// Time of the newest message, or of the conversation if there is no message. In `/conversation/sync` with
-    /// `conversation.exact`: time of the sync. Unit: ns since 1970.
+    /// `conversation.exact`: the value for the next sync, which is the time of this one unless it was cut. Unit: ns
+    /// since 1970.
     pub version: i64,
     /// Newest messages, newest first.
     pub recents: Vec<MessageResp>,

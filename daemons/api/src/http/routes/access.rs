@@ -49,13 +49,18 @@ pub(super) async fn authorize_channel_read(
     channel_id: &str,
     channel_type: u8,
 ) -> Result<ChannelView, ApiError> {
+    pull_members(api, channel_id, channel_type).await;
+    access::authorize_read(&*api.node, uid, channel_id, channel_type).await
+}
+
+/// With `datasource.pull`, asks the backend for the members of a channel, unless it was asked recently.
+pub(super) async fn pull_members(api: &Api, channel_id: &str, channel_type: u8) {
     if let Some(puller) = &api.member_puller
         && (1..=ID_BYTES_MAX).contains(&channel_id.len())
         && !channel_id.ends_with(CMD_SUFFIX)
     {
         puller.refresh(std::iter::once(ChannelKey::new(channel_id, ChannelType(channel_type))), MEMBER_CACHE_TTL).await;
     }
-    access::authorize_read(&*api.node, uid, channel_id, channel_type).await
 }
 
 async fn authorize_login_uid(api: &Api, uid: &str) -> Result<(), ApiError> {

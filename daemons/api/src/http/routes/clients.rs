@@ -47,7 +47,8 @@ use super::{Api, ApiState, HandlerResult, Utf8Body, conversation, layers, not_fo
 use crate::http::readiness::readiness;
 use crate::limits::{
     CLIENT_BODY_BYTES_MAX, CLIENT_EDIT_BYTES_MAX, CLIENT_LIST_REQUESTS_MAX, CLIENT_PAGE_SIZE_MAX,
-    CLIENT_RECENT_MESSAGES_MAX, CLIENT_REQUESTS_MAX, LIST_MEMBER_CACHE_TTL,
+    CLIENT_RECENT_MESSAGES_MAX, CLIENT_REQUESTS_MAX, CLIENT_SYNC_BODY_BYTES_MAX, CLIENT_SYNC_NAMES_MAX,
+    LIST_MEMBER_CACHE_TTL,
 };
 
 mod client_kind;
@@ -60,6 +61,9 @@ use rate_limit::{InFlightLimiter, RateLimiter};
 
 /// Burst of edits and reactions, as a multiple of `limits.messagesPerSecond`. Messages have the same.
 const WRITE_BURST_SECONDS: u32 = 5;
+
+/// The route whose body names all chats of a device.
+pub(super) const SYNC_PATH: &str = "/conversation/sync";
 
 /// Data that [`authenticate`] uses.
 struct AuthState {
@@ -113,6 +117,9 @@ fn user_routes(config: &wk_config::Clients) -> Router<Api> {
     ENDPOINTS.iter().fold(Router::new(), |router, Endpoint { method, path, policy }| {
         let method = if *method == Some(Method::GET) { MethodFilter::GET } else { MethodFilter::POST };
         match policy.callers {
+            Callers::ClientList(handler) if *path == SYNC_PATH && !config.denies(path) => {
+                router.route(path, handler(method).layer(DefaultBodyLimit::max(CLIENT_SYNC_BODY_BYTES_MAX)))
+            }
             Callers::Clients(handler) | Callers::ClientList(handler) | Callers::ClientWrite(handler)
                 if !config.denies(path) =>
             {
@@ -227,25 +234,36 @@ pub(super) async fn sync_conversations(
     Utf8Body(body): Utf8Body,
 ) -> HandlerResult {
     let params: ConversationSync = parse_body(&body).await?;
+    let names = &params.last_msg_seqs;
+    if names.len() > CLIENT_SYNC_NAMES_MAX && names.split('|').nth(CLIENT_SYNC_NAMES_MAX).is_some() {
+        return Err(ApiError::TooLarge);
+    }
+    // COMPAT: without `conversation.exact`, no page means the first one.
+    let page = if api.config.exact_conversations { params.page } else { params.page.max(1) };
     let request = ConversationSync {
         login_uid: uid.clone(),
         uid: uid.clone(),
         msg_count: params.msg_count.min(CLIENT_RECENT_MESSAGES_MAX),
-        omit_open_streams: params.omit_open_streams.or(Some(kind == ClientKind::Phone)),
-        page: params.page.max(1),
+        omit_open_streams: params.omit_open_streams.or(Some(kind.omits_open_streams(&api.config.clients))),
+        page,
         page_size: clamp_page_size(params.page_size),
         ..params
     };
     let found = conversations::sync(&*api.node, &api.read_permits, api.config.conversations_max, request).await?;
-    // Page 0 asks for all conversations.
-    let requested_count = if params.page > 0 { params.page_size } else { i64::MAX };
-    mark_if_clamped(requested_count, clamp_page_size(params.page_size), found.len());
+    if page > 0 {
+        // Page 0 asks for all conversations.
+        let requested_count = if params.page > 0 { params.page_size } else { i64::MAX };
+        mark_if_clamped(requested_count, clamp_page_size(params.page_size), found.len());
+    }
     for conversation in &found {
         mark_if_clamped(params.msg_count, CLIENT_RECENT_MESSAGES_MAX, conversation.recents.len());
     }
     if let Some(puller) = &api.member_puller {
+        // Removals come last. The backend is not asked about all of them, because a client can name any channel.
+        let chat_count = found.iter().filter(|conversation| conversation.removed.is_none()).count();
         let channels: Vec<_> = found
             .iter()
+            .take(chat_count + CLIENT_PAGE_SIZE_MAX as usize)
             .map(|conversation| ChannelKey::new(&*conversation.channel_id, ChannelType(conversation.channel_type)))
             .collect();
         puller.refresh(channels.into_iter(), LIST_MEMBER_CACHE_TTL).await;
@@ -260,7 +278,7 @@ pub(super) async fn sync_messages(
     Utf8Body(body): Utf8Body,
 ) -> HandlerResult {
     let mut params: MessageSync = parse_body(&body).await?;
-    params.omit_open_streams.get_or_insert(kind == ClientKind::Phone);
+    params.omit_open_streams.get_or_insert(kind.omits_open_streams(&api.config.clients));
     read_history(&api, MessageSync { login_uid: uid, limit: clamp_page_size(params.limit), ..params }).await
 }
 

@@ -1,6 +1,7 @@
 //! Routes about conversations (`docs/reference/http.md` §8).
 
 use axum::extract::State;
+use wk_business::access::{Standing, authorize_standing};
 use wk_business::conversations;
 use wk_business::conversations::settings::{self, SettingsChange};
 use wk_business::dto::{
@@ -10,7 +11,7 @@ use wk_business::dto::{
 };
 use wk_business::error::Problem;
 
-use super::access::authorize_channel_read;
+use super::access::pull_members;
 use super::body::EnglishJson;
 use super::{Api, HandlerResult, Utf8Body, ok, parse_body, parse_or_malformed};
 
@@ -73,7 +74,7 @@ pub(super) async fn set_unread(State(api): State<Api>, Utf8Body(body): Utf8Body)
     ok(&conversations::set_unread(&*api.node, parse_body(&body).await?).await?)
 }
 
-/// Deletes a conversation; the next message shows it again.
+/// Deletes a conversation, and notifies the user's online devices. The next message shows it again.
 #[utoipa::path(post, path = "/conversations/delete", operation_id = "delete_conversation", tag = "conversation",
     request_body = DeleteConversation,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
@@ -91,11 +92,16 @@ pub(super) async fn change_settings(
     EnglishJson(request): EnglishJson<ChangeConversationSettings>,
 ) -> HandlerResult {
     let change = SettingsChange::new(&request)?;
-    let view = authorize_channel_read(&api, &request.uid, &request.channel_id, request.channel_type).await?;
-    let settings = change.apply(&*api.node, &api.read_permits, &view.channel).await?;
+    let standing = change.required_standing();
+    if standing != Standing::Anybody {
+        pull_members(&api, &request.channel_id, request.channel_type).await;
+    }
+    let channel =
+        authorize_standing(&*api.node, &request.uid, &request.channel_id, request.channel_type, standing).await?;
+    let settings = change.apply(&*api.node, &api.read_permits, &channel).await?;
     // The response has 0 if the request has ended the mute, or has a time in the past.
     let is_mute = request.muted_until.is_some() && settings.muted_until != 0;
-    if is_mute && let Some(key) = api.config.webhook.key_needed_by_mute(view.channel.kind) {
+    if is_mute && let Some(key) = api.config.webhook.key_needed_by_mute(channel.kind) {
         key.report();
     }
     ok(&settings)

@@ -26,7 +26,7 @@ use super::system::{self, ReadyQuery};
 use super::{HandlerResult, Utf8Body, clients, layers, ok, parse_or_malformed};
 use crate::http::auth::{AuthConfig, require_token};
 use crate::http::readiness::{Readiness, follower_readiness};
-use crate::limits::{CLIENT_EDIT_BYTES_MAX, PROXY_PROBE_TIMEOUT, PROXY_TIMEOUT};
+use crate::limits::{CLIENT_EDIT_BYTES_MAX, CLIENT_SYNC_BODY_BYTES_MAX, PROXY_PROBE_TIMEOUT, PROXY_TIMEOUT};
 use crate::proxy::{NODE_ID_HEADER, Port, Proxy, Retry};
 
 /// State that the routes of a follower share.
@@ -60,11 +60,13 @@ pub fn router(port: Port, mut state: FollowerState) -> Router {
     }
     let forward = move |State(state): State<FollowerState>, mut request: Request| async move {
         if port == Port::Clients {
-            if request.body().size_hint().lower() > CLIENT_EDIT_BYTES_MAX as u64 {
+            let is_sync = request.uri().path() == clients::SYNC_PATH;
+            let bytes_max = if is_sync { CLIENT_SYNC_BODY_BYTES_MAX } else { CLIENT_EDIT_BYTES_MAX };
+            if request.body().size_hint().lower() > bytes_max as u64 {
                 return ApiError::TooLarge.into_response();
             }
             // Ends a body of unknown length that becomes too large.
-            DefaultBodyLimit::max(CLIENT_EDIT_BYTES_MAX).apply(&mut request);
+            DefaultBodyLimit::max(bytes_max).apply(&mut request);
             request = request.with_limited_body();
         }
         if port == Port::Manager {

@@ -1,7 +1,7 @@
 //! Routes about reactions (`docs/reference/http.md` §7).
 
 use axum::extract::State;
-use wk_business::access::{authorize_user, authorize_write};
+use wk_business::access::{authorize_reaction, authorize_user};
 use wk_business::channel_log::ChannelView;
 use wk_business::dto::{ListReactions, ReactRequest, Reaction};
 use wk_business::error::{ApiError, Problem};
@@ -10,9 +10,10 @@ use wk_business::reactions::{self, ReactionChange};
 use super::access::authorize_channel_read;
 use super::body::EnglishJson;
 use super::{Api, HandlerResult, ok};
+use crate::limits::MEMBER_CACHE_TTL;
 
 /// Sets or clears a user's reaction to a message, and notifies the online members. To set one, the user must be allowed
-/// to write to the channel.
+/// to write to the channel, or be a member with `channel.membersMayReact`.
 #[utoipa::path(post, path = "/message/react", operation_id = "react_to_message", tag = "message",
     request_body = ReactRequest,
     responses((status = 200, body = Reaction), (status = 400, body = Problem), (status = 403, body = Problem),
@@ -21,7 +22,12 @@ pub(super) async fn react(State(api): State<Api>, EnglishJson(request): EnglishJ
     let change = ReactionChange::new(&request)?;
     // A moderator can also remove the reaction of a user who was banned, or has left.
     let view = if change.is_clear() {
-        change.unrestricted_view()
+        let view = change.unrestricted_view();
+        // The notice goes to the stored members.
+        if let Some(puller) = &api.member_puller {
+            puller.refresh(std::iter::once(view.channel.clone()), MEMBER_CACHE_TTL).await;
+        }
+        view
     } else {
         authorize_user(&*api.node, &request.login_uid).await?;
         authorize_change(&api, &request, &change).await?
@@ -29,7 +35,7 @@ pub(super) async fn react(State(api): State<Api>, EnglishJson(request): EnglishJ
     ok(&change.apply(&*api.node, &api.reaction_notifier, &view).await?)
 }
 
-/// Checks that the user may read the channel. To set a reaction, the user must also be allowed to write.
+/// Checks that the user may read the channel. To set a reaction, the user must also be allowed to react.
 pub(crate) async fn authorize_change(
     api: &Api,
     request: &ReactRequest,
@@ -37,7 +43,7 @@ pub(crate) async fn authorize_change(
 ) -> Result<ChannelView, ApiError> {
     let view = authorize_channel_read(api, &request.login_uid, &request.channel_id, request.channel_type).await?;
     if !change.is_clear() {
-        authorize_write(&*api.node, &request.login_uid, &view.channel, api.config.person_allowlist_enabled).await?;
+        authorize_reaction(&*api.node, &api.config, &request.login_uid, &view.channel).await?;
     }
     Ok(view)
 }

@@ -16,6 +16,11 @@ impl ClientKind {
     pub(super) fn detect(device_flag: DeviceFlag, headers: &HeaderMap) -> Self {
         if device_flag == DeviceFlag::APP && !headers.contains_key(header::ORIGIN) { Self::Phone } else { Self::Other }
     }
+
+    /// Default of `omit_open_streams`.
+    pub(super) fn omits_open_streams(self, config: &wk_config::Clients) -> bool {
+        self == Self::Phone && !config.keep_open_streams
+    }
 }
 
 #[cfg(test)]

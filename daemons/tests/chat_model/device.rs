@@ -3,10 +3,10 @@
 use crate::model::{ChatList, Entry, Recent};
 use crate::steps::{Badge, Target};
 
-#[derive(Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Device {
     pub(crate) chats: ChatList,
-    /// Largest version of any response. 0: the next sync is a full one. Unit: ns since 1970.
+    /// Largest version of any response. 0: there was none yet.
     pub(crate) version: i64,
 }
 
@@ -45,9 +45,6 @@ impl Device {
     }
 
     pub(crate) fn apply_sync(&mut self, elements: &[Element]) {
-        if self.version == 0 {
-            self.chats.clear();
-        }
         for element in elements {
             self.version = self.version.max(element.version);
             match element.removed {

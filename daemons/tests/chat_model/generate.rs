@@ -3,11 +3,9 @@
 use wk_testkit::load::plan::Rng;
 
 use crate::steps::{
-    Badge, ConversationChange, FUTURE_S, Filter, Group, LEVELS, List, ListRoute, MemberRoute, Mention, MessageChange,
-    PAST_S, Paging, Port, Side, Source, Step, Target, USERS, User,
+    Badge, CLUSTER_INSTANCE, ConversationChange, FUTURE_S, Filter, Group, INSTANCES, LEVELS, List, ListRoute,
+    MemberRoute, Mention, MessageChange, PAST_S, Paging, Port, Side, Source, Step, Target, USERS, User,
 };
-
-const INSTANCES: [&str; 6] = ["api@0", "cluster@0", "gateway@0", "worker.user@0", "worker.channel@0", "worker.push@0"];
 
 /// Kinds of steps with their weights.
 const KINDS: &[(usize, MakeStep)] = &[
@@ -23,6 +21,7 @@ const KINDS: &[(usize, MakeStep)] = &[
     (2, |g| Step::Connect(g.user(), g.pick(&LEVELS))),
     (6, |g| Step::Disconnect(g.user(), g.pick(&LEVELS))),
     (12, |g| Step::Sync(g.user(), g.pick(&LEVELS), g.port(), g.paging())),
+    (3, |g| Step::InterruptedSync(g.user(), g.pick(&LEVELS), g.port())),
     (3, Generator::query),
     (3, Generator::fetch_commands),
     (1, |_| Step::CheckAll),
@@ -139,8 +138,16 @@ impl Generator {
     fn slow_step(&mut self) -> Step {
         match self.0.below(3) {
             0 => Step::Erase(self.user()),
-            _ => Step::Kill { node: self.0.below(3), instance: self.pick(&INSTANCES) },
+            1 => Step::Kill { node: self.0.below(3), instance: self.pick(&INSTANCES) },
+            _ => self.outage(),
         }
+    }
+
+    fn outage(&mut self) -> Step {
+        let index = self.0.below(INSTANCES.len());
+        let instances = self.pick::<&[&str]>(&[&INSTANCES, &[CLUSTER_INSTANCE], &INSTANCES[index..=index]]);
+        let badge = self.pick(&[Badge::RedDot, Badge::RedDot, Badge::Silent]);
+        Step::ExpireDuringOutage(self.side(), badge, self.mention(), instances)
     }
 }
 

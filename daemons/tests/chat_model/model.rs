@@ -2,6 +2,7 @@
 
 mod commands;
 mod conversation;
+mod notices;
 mod reactions;
 mod settings;
 mod views;
@@ -12,6 +13,8 @@ use wk_types::Reason;
 
 use self::commands::Commands;
 use self::conversation::Conversation;
+pub(crate) use self::notices::Notice;
+use self::notices::Notices;
 pub(crate) use self::reactions::Reactions;
 pub(crate) use self::settings::{ChatSettings, SettingsList};
 pub(crate) use self::views::{ChatList, Entry, RECENTS_MAX, Receipt, Recent};
@@ -37,11 +40,12 @@ pub(crate) struct Model {
     lists: BTreeMap<(Target, List), BTreeSet<User>>,
     /// Last sequence of a personal chat when the user was erased.
     erased_seqs: BTreeMap<Side, usize>,
-    /// Last sequence of a group when a former member was removed.
-    left_seqs: BTreeMap<Side, usize>,
+    /// Messages of a group when a former member was removed.
+    left_messages: BTreeMap<Side, Vec<Message>>,
     /// Newest message that was ever sent with the uid. It counts as read even after a deletion or an erasure.
     sent_seqs: BTreeMap<Side, usize>,
     settings: BTreeMap<User, SettingsList>,
+    notices: Notices,
     pub(crate) commands: Commands,
 }
 
@@ -81,7 +85,7 @@ impl Model {
         self.lists.get(&(owner, list)).is_some_and(|users| users.contains(&user))
     }
 
-    fn is_receiver(&self, side: Side) -> bool {
+    pub(crate) fn is_receiver(&self, side: Side) -> bool {
         !side.1.is_group() || self.conversations.contains_key(&side)
     }
 
@@ -114,7 +118,7 @@ impl Model {
                 (MemberRoute::Add | MemberRoute::Channel | MemberRoute::Remove, false) => {}
                 (MemberRoute::Remove | MemberRoute::RemoveAll, _) | (_, false) => {
                     if self.conversations.remove(&side).is_some() {
-                        self.left_seqs.insert(side, self.log(side).last_seq);
+                        self.left_messages.insert(side, self.log(side).messages.clone());
                     }
                 }
                 (_, true) => self.add_member(side),
@@ -123,7 +127,7 @@ impl Model {
     }
 
     fn add_member(&mut self, side: Side) {
-        self.left_seqs.remove(&side);
+        self.left_messages.remove(&side);
         let last_seq = self.log(side).last_seq;
         let clears_unread = self.mode == Mode::Default && self.may_read(side);
         let joined = Conversation { read_seq: last_seq, joined_seq: last_seq, ..Conversation::default() };
@@ -213,7 +217,7 @@ impl Model {
     pub(crate) fn erase(&mut self, user: User) {
         for side in user.sides() {
             self.conversations.remove(&side);
-            self.left_seqs.remove(&side);
+            self.left_messages.remove(&side);
             let log = self.logs.entry(side.chat()).or_default();
             log.messages.retain(|message| message.sender != user);
             log.reactions.retain(|(_, owner), _| *owner != user);

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use anyhow::Context as _;
 use serde_json::{Value, json};
 
-use crate::steps::{Side, Target, User};
+use crate::steps::{Side, Target, USERS, User};
 
 static RUN_COUNT: AtomicUsize = AtomicUsize::new(0);
 
@@ -23,6 +23,10 @@ impl Names {
 
     pub(crate) fn uids(self, users: &[User]) -> Vec<String> {
         users.iter().map(|user| self.uid(*user)).collect()
+    }
+
+    pub(crate) fn user(self, uid: &Value) -> anyhow::Result<User> {
+        USERS.into_iter().find(|user| *uid == self.uid(*user)).with_context(|| format!("unknown user {uid}"))
     }
 
     pub(crate) fn channel_id(self, target: Target) -> String {

@@ -5,10 +5,13 @@
 mod changes;
 mod commands;
 mod connections;
+mod expiry;
 mod lists;
+mod notices;
 mod reactions;
 mod receipts;
 mod settings;
+mod syncs;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -100,8 +103,12 @@ impl<'a> Runner<'a> {
     }
 
     async fn step(&mut self, step: &Step) -> anyhow::Result<()> {
-        if let Step::Kill { node, instance } = *step {
-            self.nodes.kill(node, instance).await?;
+        match *step {
+            Step::Kill { node, instance } => self.nodes.kill(node, instance).await?,
+            Step::ExpireDuringOutage(side, badge, mention, instances) => {
+                Box::pin(self.expire_during_outage(side, badge, mention, instances)).await?;
+            }
+            _ => {}
         }
         let _guard = self.nodes.delay_kills().await;
         self.record_kills();
@@ -118,11 +125,13 @@ impl<'a> Runner<'a> {
             Step::Connect(user, level) => self.connect(user, level).await?,
             Step::Disconnect(user, level) => self.disconnect(user, level).await?,
             Step::Sync(user, level, port, paging) => self.sync_device(user, level, port, paging).await?,
+            Step::InterruptedSync(user, level, port) => self.sync_device_once(user, level, port).await?,
             Step::Query(user, filter, port, paging) => self.check_list(user, filter, port, paging).await?,
             Step::FetchCommands { user, port, limit, pages } => self.fetch_commands(user, port, limit, pages).await?,
             Step::Erase(user) => self.erase(user).await?,
-            Step::Kill { .. } | Step::CheckAll => {}
+            Step::Kill { .. } | Step::ExpireDuringOutage(..) | Step::CheckAll => {}
         }
+        self.model.permit_notices();
         self.check_after(step).await
     }
 
@@ -144,7 +153,9 @@ impl<'a> Runner<'a> {
                 self.check_receipts(side).await?;
                 vec![user]
             }
-            Step::Erase(_) | Step::Kill { .. } | Step::CheckAll => return self.check_all().await,
+            Step::Erase(_) | Step::Kill { .. } | Step::ExpireDuringOutage(..) | Step::CheckAll => {
+                return self.check_all().await;
+            }
             Step::Settings(Side(user, _), ..) => vec![user],
             _ => return Ok(()),
         };

@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::mismatch::Mismatch;
 use crate::nodes::Nodes;
 use crate::runner::{Failure, run};
-use crate::steps::{NumberedStep, Step};
+use crate::steps::NumberedStep;
 
 /// Returns the shortest failure that is found within `timeout`.
 pub(crate) async fn shrink(nodes: &Nodes, mut failure: Failure, timeout: Duration) -> Failure {
@@ -21,7 +21,7 @@ pub(crate) async fn shrink(nodes: &Nodes, mut failure: Failure, timeout: Duratio
 /// Removes the slow steps, then each kind of step, then ever smaller ranges, until no single step can be removed.
 async fn remove_steps(nodes: &Nodes, failure: &mut Failure) {
     let mut fast_steps = failure.steps.clone();
-    fast_steps.retain(|(_, step)| !matches!(step, Step::Erase(_) | Step::Kill { .. }));
+    fast_steps.retain(|(_, step)| !step.is_slow());
     try_candidate(nodes, failure, &fast_steps).await;
     let mut tried_kinds = HashSet::new();
     for (_, sample) in failure.steps.clone() {

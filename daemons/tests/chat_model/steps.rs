@@ -3,6 +3,9 @@
 pub(crate) const USERS: [User; 4] = [User::Ann, User::Ben, User::Cat, User::Dan];
 pub(crate) const GROUPS: [Group; 2] = [Group::Team, Group::Club];
 pub(crate) const LEVELS: [Level; 2] = [Level::Master, Level::Slave];
+pub(crate) const CLUSTER_INSTANCE: &str = "cluster@0";
+pub(crate) const INSTANCES: [&str; 6] =
+    ["api@0", CLUSTER_INSTANCE, "gateway@0", "worker.user@0", "worker.channel@0", "worker.push@0"];
 /// Ends of mutes. Unit: s since 1970.
 pub(crate) const PAST_S: i64 = 1_500_000_000;
 pub(crate) const FUTURE_S: i64 = 9_000_000_000;
@@ -17,6 +20,8 @@ pub(crate) enum Step {
     Send(Side, Source, Badge, Mention),
     /// The backend sends a message with the shortest `expire`. The step ends when the message is gone.
     SendExpiring(Side, Badge, Mention),
+    /// Like `SendExpiring`, but these instances are down on all nodes when the message expires.
+    ExpireDuringOutage(Side, Badge, Mention, &'static [&'static str]),
     /// The user reacts to the message that has this many newer ones. An empty emoji clears the reaction.
     React(Side, Port, &'static str, usize),
     /// The backend sends a command in the user's name.
@@ -32,6 +37,8 @@ pub(crate) enum Step {
     Disconnect(User, Level),
     /// Incremental sync of a device.
     Sync(User, Level, Port, Paging),
+    /// Like `Sync`, but the device does not continue after a cut response.
+    InterruptedSync(User, Level, Port),
     /// Reads a list without the state of a device.
     Query(User, Filter, Port, Paging),
     /// Fetches and acknowledges pages of commands.
@@ -166,6 +173,12 @@ pub(crate) enum Filter {
 pub(crate) enum Paging {
     Whole,
     Pages,
+}
+
+impl Step {
+    pub(crate) fn is_slow(&self) -> bool {
+        matches!(self, Self::Erase(_) | Self::Kill { .. } | Self::ExpireDuringOutage(..))
+    }
 }
 
 impl User {

@@ -118,10 +118,20 @@ impl Api {
     /// # Errors
     /// The request failed without an answer.
     pub async fn post(&self, path: &str, body: &Value) -> anyhow::Result<(u16, Value)> {
+        let (status, answer, _) = self.post_and_read_truncation(path, body).await?;
+        Ok((status, answer))
+    }
+
+    /// Like [`Api::post`]. Also returns whether the answer has the header `X-WK-Truncated`.
+    ///
+    /// # Errors
+    /// The request failed without an answer.
+    pub async fn post_and_read_truncation(&self, path: &str, body: &Value) -> anyhow::Result<(u16, Value, bool)> {
         let response =
             self.send(path, |url| self.http.post(url).json(body)).await.with_context(|| format!("POST {path}"))?;
         let status = response.status().as_u16();
-        Ok((status, serde_json::from_str(&read_body(response).await?).unwrap_or(Value::Null)))
+        let is_truncated = response.headers().contains_key("x-wk-truncated");
+        Ok((status, serde_json::from_str(&read_body(response).await?).unwrap_or(Value::Null), is_truncated))
     }
 
     /// Like [`Api::post_ok`]. Also returns whether the answer has the header `X-WK-Truncated`.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use wk_types::Reason;
 
-use super::{Message, Model};
+use super::{Message, Model, Notice};
 use crate::steps::{Port, Side, User};
 
 /// Emoji by the sequence of the message, and by user.
@@ -26,6 +26,7 @@ impl Model {
         let reactions = &mut self.logs.entry(side.chat()).or_default().reactions;
         reactions.insert((message.seq, side.0), emoji.to_owned());
         reactions.retain(|_, emoji| !emoji.is_empty());
+        self.announce(side, &Notice::Reaction { seq: message.seq, user: side.0, emoji: emoji.to_owned() });
         200
     }
 
@@ -40,7 +41,7 @@ impl Model {
         seq > self.hidden_seq(side, port) && self.log(side).messages.iter().any(|message| message.seq == seq)
     }
 
-    fn hidden_seq(&self, side: Side, port: Port) -> usize {
+    pub(super) fn hidden_seq(&self, side: Side, port: Port) -> usize {
         let deleted_seq = if port == Port::Client { self.conversation_or_new(side).deleted_seq } else { 0 };
         deleted_seq.max(self.erased_seq(side))
     }

@@ -22,6 +22,17 @@ impl ChatSettings {
 }
 
 impl Model {
+    /// Anybody may remove settings, and a denied member may mute.
+    pub(crate) fn may_change_settings(&self, side: Side, muted_until: Option<i64>, pinned_at: Option<i64>) -> bool {
+        let may_mute = muted_until.unwrap_or(0) == 0 || self.is_receiver(side);
+        let may_pin = pinned_at.unwrap_or(0) == 0 || self.may_read(side);
+        may_mute && may_pin
+    }
+
+    pub(crate) fn is_pinned(&self, Side(user, target): Side) -> bool {
+        self.settings(user).get(&target).is_some_and(|settings| settings.pinned_at != 0)
+    }
+
     pub(crate) fn change_settings(
         &mut self,
         side: Side,

@@ -86,6 +86,20 @@ impl Model {
         list
     }
 
+    /// The list of a device that is up to date.
+    pub(crate) fn previews(&self, user: User) -> ChatList {
+        self.list(user, Filter::All).into_iter().map(|(target, entry)| (target, entry.preview())).collect()
+    }
+
+    /// Keeps the newest `count` chats, and the pinned ones.
+    pub(crate) fn cut(&self, user: User, list: &mut ChatList, count: usize) {
+        for target in self.order(user, list).into_iter().skip(count) {
+            if !self.is_pinned(Side(user, target)) {
+                list.remove(&target);
+            }
+        }
+    }
+
     /// `/conversation/sync` with a version and the sequences of `known`, without `conversation.exact`.
     pub(crate) fn new_messages(&self, user: User, known: &ChatList) -> ChatList {
         self.list_above(user, |target, conversation| known.get(&target).map_or(conversation.read_seq, Entry::last_seq))
@@ -97,13 +111,19 @@ impl Model {
         targets
     }
 
-    /// `/conversation/syncByChannels`.
-    pub(crate) fn named_entry(&self, side: Side) -> Entry {
+    /// Returns the correct element of `/conversation/syncByChannels` that is closest to `actual`.
+    pub(crate) fn named_entry(&self, side: Side, actual: Option<&Entry>) -> Entry {
         if self.may_read(side) {
             return self.entry(side, self.erased_seq(side));
         }
-        let left_seq = self.left_seqs.get(&side).copied().unwrap_or(0);
-        Entry { unread: 0, mention_seq: None, recents: self.recents(side, ..=left_seq) }
+        let known = self.left_messages.get(&side).map_or(&[][..], Vec::as_slice);
+        let mut recents = self.recents(side, ..=known.last().map_or(0, |message| message.seq));
+        // A removed member gets no message that was edited later. The node may also leave out those with earlier edits.
+        recents.retain(|recent| {
+            let is_known = known.iter().any(|message| message.seq == recent.seq && message.edits == recent.edits);
+            is_known && (recent.edits == 0 || actual.is_some_and(|entry| entry.recents.contains(recent)))
+        });
+        Entry { unread: 0, mention_seq: None, recents }
     }
 
     /// `/conversation/channels`.

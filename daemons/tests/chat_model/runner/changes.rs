@@ -13,6 +13,7 @@ use wk_wire::Flags;
 use super::connections::Delivery;
 use super::{Runner, TOKEN, array};
 use crate::mismatch::compare;
+use crate::model::Notice;
 use crate::steps::{
     Badge, ConversationChange, Group, LEVELS, List, ListRoute, MemberRoute, Mention, MessageChange, Port, Side, Source,
     Target, User,
@@ -100,23 +101,7 @@ impl Runner<'_> {
         self.wait_for_chats(side).await
     }
 
-    pub(super) async fn send_expiring(&mut self, side: Side, badge: Badge, mention: Mention) -> anyhow::Result<()> {
-        let header = json!({"red_dot": u8::from(badge == Badge::RedDot)});
-        self.send_from_backend(side, &header, &self.payload(mention), 1).await?;
-        self.model.store_message(side, self.number, badge, mention);
-        self.expect_deliveries(side, Source::Backend, Delivery::Message);
-        self.receive_on_all_devices().await?;
-        self.wait_for_chats(side).await?;
-        let seq = self.model.log(side).last_seq;
-        let is_gone = async || {
-            Ok(self.read_history(side, Port::Backend).await?.iter().all(|message| message["message_seq"] != seq))
-        };
-        Poller::DEFAULT.until_true("the expiry", is_gone).await?;
-        self.model.change_message(side, MessageChange::Delete, seq);
-        Ok(())
-    }
-
-    async fn wait_for_chats(&mut self, side: Side) -> anyhow::Result<()> {
+    pub(super) async fn wait_for_chats(&mut self, side: Side) -> anyhow::Result<()> {
         if let Side(sender, Target::Person(receiver)) = side {
             self.wait_for_personal_chat(sender, receiver).await?;
             self.wait_for_personal_chat(receiver, sender).await?;
@@ -124,7 +109,7 @@ impl Runner<'_> {
         Ok(())
     }
 
-    fn payload(&self, mention: Mention) -> Vec<u8> {
+    pub(super) fn payload(&self, mention: Mention) -> Vec<u8> {
         let mut payload = json!({"type": 1, "content": self.number.to_string()});
         match mention {
             Mention::Nobody => {}
@@ -139,11 +124,10 @@ impl Runner<'_> {
         if !self.personal_chats.insert((owner, other)) {
             return Ok(());
         }
-        let id = wk_types::channel::person_channel_id(&self.names.uid(owner), &self.names.uid(other));
-        let request = json!({"uid": self.names.uid(owner)});
+        let uid = self.names.uid(owner);
         let exists = async || {
-            let channels = self.post(self.backend(), "/conversation/channels", &request).await?;
-            Ok(super::array(&channels)?.iter().any(|channel| channel["channel_id"] == id).then_some(()))
+            let receipts = self.read_receipts(Side(owner, Target::Person(other))).await?;
+            Ok(receipts.get(&uid).copied().flatten().map(drop))
         };
         wk_testkit::wait_until("a new personal chat", exists).await
     }
@@ -217,10 +201,23 @@ impl Runner<'_> {
         let body = self.names.with_side(side, "uid", body);
         let (status, response) = self.nodes.request(self.api(side.0, port), &path, Some(&body)).await?;
         let is_allowed = port == Port::Backend || self.model.may_read(side);
-        if is_allowed {
-            self.model.change_conversation(side, change);
+        compare("status", format_args!("{path} {body}: {response}"), status, if is_allowed { 200 } else { 403 })?;
+        if !is_allowed {
+            return Ok(());
         }
-        compare("status", format_args!("{path} {body}: {response}"), status, if is_allowed { 200 } else { 403 })
+        self.model.change_conversation(side, change);
+        let seq = self.model.log(side).last_seq;
+        if change == ConversationChange::Delete && seq > 0 {
+            let notice = Notice::ChatDeleted { seq };
+            self.model.announce(side, &notice);
+            if self.model.is_receiver(side) {
+                self.expect_notice(side, &notice);
+            }
+            for level in LEVELS {
+                self.receive(side.0, level).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Erases the user. Then a new user with new devices takes the uid.
@@ -240,6 +237,7 @@ impl Runner<'_> {
             async || Ok(self.post(self.backend(), "/user/erase", &json!({"uid": uid})).await?["done"] == true);
         Poller::new(ERASURE_TIMEOUT).until_true("the end of the erasure", is_done).await?;
         self.model.erase(user);
+        self.nodes.count("erasures");
         self.register(user).await
     }
 }

@@ -13,15 +13,16 @@ use wk_wire::Flags;
 
 use super::{DELIVERY_TIMEOUT, Runner, TOKEN};
 use crate::mismatch::{Mismatch, compare};
-use crate::model::SettingsList;
+use crate::model::{Notice, SettingsList};
 use crate::steps::{Badge, LEVELS, Level, Paging, Port, Side, Source, Target, User};
 
 pub(super) struct Connection {
     client: Client,
     /// Numbers of the messages and commands that must still arrive.
     due: BTreeSet<usize>,
+    pub(super) due_notices: BTreeSet<(Target, Notice)>,
     /// Read after the login, and then changed only by commands.
-    settings: SettingsList,
+    pub(super) settings: SettingsList,
     kill_count_at_login: usize,
 }
 
@@ -29,6 +30,12 @@ pub(super) struct Connection {
 pub(super) enum Delivery {
     Message(Target),
     Command(Target),
+}
+
+impl Connection {
+    fn expects_more(&self) -> bool {
+        !self.due.is_empty() || !self.due_notices.is_empty()
+    }
 }
 
 impl Runner<'_> {
@@ -47,7 +54,13 @@ impl Runner<'_> {
         let addr = self.nodes.endpoint(self.number).tcp_addr;
         let client = Poller::DEFAULT.retry(async || Client::connect(addr, &login).await).await?;
         let settings = self.read_settings(user, Port::Backend).await?;
-        let connection = Connection { client, settings, due: BTreeSet::new(), kill_count_at_login: self.kill_count };
+        let connection = Connection {
+            client,
+            settings,
+            due: BTreeSet::new(),
+            due_notices: BTreeSet::new(),
+            kill_count_at_login: self.kill_count,
+        };
         self.connections.insert((user, level), connection);
         self.sync_device(user, level, Port::Backend, Paging::Whole).await
     }
@@ -105,20 +118,20 @@ impl Runner<'_> {
     }
 
     pub(super) async fn receive_on_all_devices(&mut self) -> anyhow::Result<()> {
-        let waiting = self.connections.iter().filter(|(_, connection)| !connection.due.is_empty());
+        let waiting = self.connections.iter().filter(|(_, connection)| connection.expects_more());
         for (user, level) in waiting.map(|(key, _)| *key).collect::<Vec<_>>() {
             self.receive(user, level).await?;
         }
         Ok(())
     }
 
-    /// Reads all messages and settings that are due, and then up to a PONG, which reveals those that should not have
+    /// Reads all messages, notices and settings that are due, and then up to a PONG, which reveals those that should not have
     /// come. If a kill has closed the connection, the device is offline afterwards.
     pub(super) async fn receive(&mut self, user: User, level: Level) -> anyhow::Result<()> {
         let Some(mut connection) = self.connections.remove(&(user, level)) else { return Ok(()) };
         let mut has_pinged = false;
         loop {
-            if connection.due.is_empty() && connection.settings == self.model.settings(user) && !has_pinged {
+            if !connection.expects_more() && connection.settings == self.model.settings(user) && !has_pinged {
                 // If the connection is closed, the next read reports it.
                 connection.client.ping().await.ok();
                 has_pinged = true;
@@ -130,9 +143,10 @@ impl Runner<'_> {
                     return Ok(());
                 }
                 event => {
-                    let Connection { due, settings, .. } = connection;
-                    let error =
-                        anyhow::anyhow!("{user:?} {level:?} with {settings:?} waits for {due:?}, got {event:?}");
+                    let Connection { due, due_notices, settings, .. } = connection;
+                    let error = anyhow::anyhow!(
+                        "{user:?} {level:?} with {settings:?} waits for {due:?} {due_notices:?}, got {event:?}"
+                    );
                     return Err(error.context(Mismatch("live messages")));
                 }
             }
@@ -149,13 +163,8 @@ impl Runner<'_> {
         connection: &mut Connection,
     ) -> anyhow::Result<()> {
         let payload: serde_json::Value = serde_json::from_slice(&message.payload)?;
-        // The node's own notices of reads and edits are not stored. Syncs must be enough without them.
         if message.message_seq == 0 {
-            if payload["cmd"] == "conversationSettings" {
-                let (target, settings) = self.parse_settings(&payload["param"])?;
-                settings.store_in(&mut connection.settings, target);
-            }
-            return Ok(());
+            return self.apply_notice(user, &payload, connection);
         }
         let number = message.client_msg_no.parse()?;
         let delivery = self.deliveries.get(&(user, number)).with_context(|| format!("{user:?} got {message:?}"));

@@ -1,12 +1,14 @@
 //! Changes reactions, and compares the lists, the histories and the tables of phones with the model.
 
+use std::collections::BTreeMap;
+
 use anyhow::Context as _;
 use serde_json::{Value, json};
 
 use super::{Runner, array, integer};
 use crate::mismatch::compare;
 use crate::model::Reactions;
-use crate::steps::{Port, Side, USERS};
+use crate::steps::{Port, Side};
 
 /// The rows of one chat, as an SDK stores them.
 #[derive(Default)]
@@ -51,6 +53,7 @@ impl Runner<'_> {
         let mut in_history = ReactionTable::default();
         for message in self.read_history(side, port).await? {
             self.store_reactions(side, message["reactions"].as_array().into_iter().flatten(), &mut in_history)?;
+            check_totals(side, &message, &expected)?;
         }
         compare("cursor after a history", side, in_history.cursor, 0)?;
         compare("reactions in the history", side, &in_history.rows, &expected)
@@ -81,7 +84,7 @@ impl Runner<'_> {
     ) -> anyhow::Result<()> {
         for row in rows {
             compare("channel of a reaction", row, &row["channel_id"], &json!(self.names.channel_id(side.1)))?;
-            let user = USERS.into_iter().find(|user| row["uid"] == self.names.uid(*user)).context("unknown user")?;
+            let user = self.names.user(&row["uid"])?;
             let key = (integer(&row["message_seq"]), user);
             table.cursor = table.cursor.max(integer(&row["seq"]));
             if row["is_deleted"] == 1 {
@@ -92,4 +95,23 @@ impl Runner<'_> {
         }
         Ok(())
     }
+}
+
+/// Compares the totals and the reader's own reaction in a message of a history.
+fn check_totals(side: Side, message: &Value, reactions: &Reactions) -> anyhow::Result<()> {
+    let seq = integer(&message["message_seq"]);
+    let mut counts = BTreeMap::new();
+    for ((message_seq, _), emoji) in reactions {
+        if *message_seq == seq {
+            *counts.entry(emoji.as_str()).or_insert(0) += 1;
+        }
+    }
+    let totals = message["reaction_totals"].as_array().into_iter().flatten();
+    let mut totals: Vec<_> =
+        totals.map(|total| (total["emoji"].as_str().unwrap_or_default(), integer(&total["count"]))).collect();
+    compare("order of totals", (side, &totals), totals.is_sorted_by(|first, second| first.1 >= second.1), true)?;
+    totals.sort_unstable();
+    compare("totals of reactions", (side, seq), totals, counts.into_iter().collect())?;
+    let own = reactions.get(&(seq, side.0)).map(String::as_str);
+    compare("own reaction", (side, seq), message["own_reaction"].as_str(), own)
 }

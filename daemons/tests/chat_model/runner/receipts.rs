@@ -14,6 +14,13 @@ const COUNTED_MESSAGES_MAX: usize = 10;
 
 impl Runner<'_> {
     pub(super) async fn check_receipts(&self, side: Side) -> anyhow::Result<()> {
+        let members = self.model.receivers(side).into_iter();
+        let expected = members.map(|member| (self.names.uid(member.0), self.model.receipt(member))).collect();
+        compare("receipts", side, self.read_receipts(side).await?, expected)
+    }
+
+    /// Returns the members by uid. Those without a conversation have no receipt.
+    pub(super) async fn read_receipts(&self, side: Side) -> anyhow::Result<BTreeMap<String, Option<Receipt>>> {
         let path = format!(
             "/channel/readers?login_uid={}&channel_id={}&channel_type={}",
             self.names.uid(side.0),
@@ -28,9 +35,7 @@ impl Runner<'_> {
             let receipt = member.get("read_to_msg_seq").map(|seq| Receipt { read_seq: integer(seq), joined_seq });
             receipts.insert(member["uid"].as_str().unwrap_or_default().to_owned(), receipt);
         }
-        let members = self.model.receivers(side).into_iter();
-        let expected = members.map(|member| (self.names.uid(member.0), self.model.receipt(member))).collect();
-        compare("receipts", side, receipts, expected)
+        Ok(receipts)
     }
 
     pub(super) async fn check_reader_counts(&self, side: Side) -> anyhow::Result<()> {

@@ -19,7 +19,7 @@ impl Runner<'_> {
         let body = self.names.with_side(side, "uid", json!({"muted_until": muted_until, "pinned_at": pinned_at}));
         let (status, response) =
             self.nodes.request(self.api(user, port), "/conversations/settings", Some(&body)).await?;
-        let is_allowed = self.model.may_read(side);
+        let is_allowed = self.model.may_change_settings(side, muted_until, pinned_at);
         compare("status", format_args!("{body}: {response}"), status, if is_allowed { 200 } else { 403 })?;
         if is_allowed {
             let expected = self.model.change_settings(side, muted_until, pinned_at);

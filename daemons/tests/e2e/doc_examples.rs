@@ -148,8 +148,13 @@ async fn hook_example_refuses_every_spelling_of_word() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Returns the pushes in these requests to the gateway.
+fn list_pushes(requests: &[Value]) -> Vec<&Value> {
+    requests.iter().filter_map(|request| request["notifications"].as_array()).flatten().collect()
+}
+
 #[tokio::test]
-async fn push_recipe_skips_muted_chats_and_sets_the_badge() -> anyhow::Result<()> {
+async fn push_recipe_rings_only_for_what_deserves_attention() -> anyhow::Result<()> {
     let page = "docs/build/push.md";
     let gateway = WebhookSink::start().await?;
     let port = ReservedPort::new()?;
@@ -164,27 +169,51 @@ async fn push_recipe_skips_muted_chats_and_sets_the_badge() -> anyhow::Result<()
     let _backend = run_backend(&script, &port).await?;
 
     api.create_group("team", &["ann", "ben", "cat", "without-phone"]).await?;
+    api.create_group("closed", &["ann", "ben", "cat"]).await?;
+    api.post_ok("/channel/blacklist_add", &json!({"channel_id": "closed", "channel_type": 2, "uids": ["ben"]})).await?;
     // This creates the personal chat. A busy node could report its first message before that.
     api.post_ok("/channel/whitelist_add", &json!({"channel_id": "ben", "channel_type": 1, "uids": ["ann"]})).await?;
     let output = Command::new("sh").arg("-ec").arg(example("sh", "muted_until")?).output().await?;
     ensure!(String::from_utf8_lossy(&output.stdout).contains(r#""muted_until":-1"#), "{output:?}");
-    for (index, (channel_id, channel_type, payload, expected)) in [
-        ("team", 2, &br#"{"type":1,"content":"Lunch?"}"#[..], json!([["token-of-cat"], "Lunch?", 1])),
-        ("ben", 1, r#"{"type":1,"content":"你好"}"#.as_bytes(), json!([["token-of-ben"], "你好", 1])),
-        ("ben", 1, b"\xff is no JSON", json!([["token-of-ben"], "New message", 2])),
-    ]
-    .into_iter()
-    .enumerate()
-    {
-        for header in [json!({"no_persist": 1, "red_dot": 1}), json!({"red_dot": 1})] {
-            let message = json!({"from_uid": "ann", "channel_id": channel_id, "channel_type": channel_type,
-                "header": header, "payload": STANDARD.encode(payload)});
-            api.post_ok("/message/send", &message).await?;
+    let mention = br#"{"type":1,"content":"@Ben","mention":{"uids":["ben"]}}"#;
+    let notice = STANDARD.encode(r#"{"type":1002,"content":"{0} has joined"}"#);
+    // Each push has the user, the text and the badge.
+    let mut push_count = 0;
+    for (channel_id, channel_type, payload, expected) in [
+        ("team", 2, &br#"{"type":1,"content":"Lunch?"}"#[..], json!([["cat", "Lunch?", 1]])),
+        ("team", 2, mention, json!([["ben", "@Ben", 1], ["cat", "@Ben", 2]])),
+        ("closed", 2, mention, json!([["cat", "@Ben", 3]])),
+        ("ben", 1, r#"{"type":1,"content":"你好"}"#.as_bytes(), json!([["ben", "你好", 1]])),
+        ("ben", 1, b"\xff is no JSON", json!([["ben", "New message", 2]])),
+        // A first message, whose conversation may not exist yet.
+        ("cat", 1, br#"{"type":1,"content":"Hi"}"#, json!([["cat", "Hi"]])),
+    ] {
+        // Events of a channel keep their order, so a push for one of the silent messages would come first.
+        let system_red_dot = u8::from(channel_type == 1);
+        for (from_uid, header, payload) in [
+            ("ann", json!({"no_persist": 1, "red_dot": 1}), &notice),
+            ("ann", json!({"red_dot": 0}), &notice),
+            ("____system", json!({"red_dot": system_red_dot}), &notice),
+            ("ann", json!({"red_dot": 1}), &STANDARD.encode(payload)),
+        ] {
+            let message = json!({"from_uid": from_uid, "channel_id": channel_id, "channel_type": channel_type,
+                "header": header, "payload": payload});
+            assert_eq!(api.post_ok("/message/send", &message).await?["reason"], 1, "{message}");
         }
-        let requests = gateway.wait_events("push", |requests| requests.len() > index).await?;
-        let pushes = requests[index]["notifications"].as_array().context("notifications")?;
-        let summaries = pushes.iter().map(|push| json!([push["tokens"], push["message"], push["badge"]]));
-        assert_eq!(Vec::from_iter(summaries), [expected]);
+        let earlier_count = push_count;
+        push_count += expected.as_array().map_or(0, Vec::len);
+        let requests = gateway.wait_events("push", |requests| list_pushes(requests).len() >= push_count).await?;
+        let mut summaries = Vec::new();
+        for push in &list_pushes(&requests)[earlier_count..] {
+            let uid = push["tokens"][0].as_str().and_then(|token| token.strip_prefix("token-of-"));
+            let mut summary = vec![json!(uid), push["message"].clone()];
+            if channel_id != "cat" {
+                summary.push(push["badge"].clone());
+            }
+            summaries.push(summary);
+        }
+        summaries.sort_by_key(|summary| summary[0].to_string());
+        assert_eq!(json!(summaries), expected);
     }
     Ok(())
 }

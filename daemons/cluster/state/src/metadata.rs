@@ -3,6 +3,7 @@
 //! [`MetadataStateMachine`] is the deterministic state of one group. [`read`] answers queries from its rows.
 //! [`command`] defines the format of commands in the raft log, and [`keys`] defines the format of the database keys.
 
+pub(crate) mod attention;
 pub mod command;
 pub mod command_syncs;
 pub mod conversation;

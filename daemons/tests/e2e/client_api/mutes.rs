@@ -66,6 +66,22 @@ async fn offline_events_name_the_receivers_who_have_muted_the_chat() -> anyhow::
     fixture.node.kill_and_wait_ready("api@0").await?;
     fixture.sink.set_status(200);
     assert_eq!(muted_uids("late").await?, json!([]));
+
+    // While the event waits, one receiver is removed, and another one deletes the chat.
+    let club = ("club", 2);
+    api.create_group(club.0, &["ann", "ben", "cat", "dan", "eve"]).await?;
+    api.post_ok("/channel/blacklist_add", &channel_body(club, &json!({"uids": ["ben"]}))).await?;
+    fixture.sink.set_status(503);
+    send(api, club, json!({}), "hidden").await?;
+    api.post_ok("/channel/subscriber_remove", &channel_body(club, &json!({"subscribers": ["cat"]}))).await?;
+    api.post_ok("/conversations/delete", &channel_body(club, &json!({"uid": "dan"}))).await?;
+    fixture.node.kill_and_wait_ready("api@0").await?;
+    fixture.sink.set_status(200);
+    let mut event = fixture.wait_webhook("msg.offline", "hidden").await?;
+    let mut hidden: Vec<String> = serde_json::from_value(event["hidden_uids"].take())?;
+    hidden.sort();
+    assert_eq!(hidden, ["ben", "cat", "dan"], "{event}");
+    assert_eq!(event["muted_uids"], json!([]));
     Ok(())
 }
 

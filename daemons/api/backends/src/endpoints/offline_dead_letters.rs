@@ -1,5 +1,5 @@
 //! Keeps dead letters of `msg.offline` current. They store the body of their request, whose message may have been
-//! edited, deleted or read since, and whose chat may have been muted or unmuted.
+//! edited, deleted or read since, and whose chat may have been muted, unmuted or hidden.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -120,6 +120,11 @@ pub(super) async fn refresh_body(
         let payload = STANDARD.decode(fields["payload"].as_str().unwrap_or_default()).unwrap_or_default();
         let mentions = Mentions::parse(&payload);
         fields["muted_uids"] = current.muted.into_iter().filter(|uid| !mentions.names(uid)).collect();
+        if !current.hidden.is_empty() {
+            fields["hidden_uids"] = current.hidden.into();
+        } else if let Some(fields) = fields.as_object_mut() {
+            fields.remove("hidden_uids");
+        }
     }
     Ok(serde_json::to_vec(&json).ok())
 }

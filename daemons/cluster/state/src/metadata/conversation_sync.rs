@@ -14,10 +14,11 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::{Kinds, Membership};
 use wk_store::keys::{chan, chan_decode};
 use wk_store::{Cf, DataDb};
+use wk_types::ChannelType;
 use wk_types::channel::CMD_SUFFIX;
 use wk_types::sync_filter::{SyncFilter, user_facing_id};
-use wk_types::{ChannelType, SYSTEM_UID};
 
+use super::attention::UserChat;
 use super::conversation::ConversationRow;
 use super::{history_start, keys, read};
 use crate::error::RequestRefusal;
@@ -32,6 +33,8 @@ pub use remote::{ChannelChange, SyncCandidates, decode_changes, encode_changes, 
 
 /// Reading this many conversations costs as much as reading the row of one channel.
 const CONVERSATIONS_PER_CHANNEL_READ: u32 = 4;
+/// Parsing this much of `last_msg_seqs` costs about as much as reading the row of one channel. Unit: bytes.
+const NAME_BYTES_PER_CHANNEL_READ: u32 = 1024;
 
 #[derive(Debug, Default)]
 struct CandidatePage {
@@ -113,7 +116,7 @@ impl<'a> SyncQuery<'a> {
         if largest_count > ROWS_PER_READ_MAX {
             return Err(RequestRefusal::rejected("number of channels or messages is out of range"));
         }
-        if largest_count > rows_max {
+        if largest_count.max(len_u32(request.last_msg_seqs.len()) / NAME_BYTES_PER_CHANNEL_READ) > rows_max {
             return Err(RequestRefusal::too_large("too many channels or messages"));
         }
         Ok(Self {
@@ -173,6 +176,7 @@ impl<'a> SyncQuery<'a> {
     ) -> Result<(), RequestRefusal> {
         let kind = ChannelType(channel_type);
         let visible_id = user_facing_id(&self.request.uid, id, kind);
+        let chat = UserChat { uid: &self.request.uid, kind, id };
         let since_ms = self.request.since_ms;
         let mut is_outdated = since_ms > 0 && row.updated_at_ms >= since_ms;
         let command_channel_id;
@@ -181,7 +185,7 @@ impl<'a> SyncQuery<'a> {
                 command_channel_id = [id, CMD_SUFFIX].concat();
                 (command_channel_id.as_str(), Some(row.command_seq))
             }
-            Kinds::Chat if row.is_chat() && visible_id != SYSTEM_UID => {
+            Kinds::Chat if chat.is_listed(&row) => {
                 if self.is_reused_uid {
                     row.deleted_seq =
                         row.deleted_seq.max(history_start::hidden_seq(self.db, &self.request.uid, kind, id)?);

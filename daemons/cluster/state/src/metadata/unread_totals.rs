@@ -8,9 +8,9 @@ use wk_proto::cluster::v1::Membership;
 use wk_store::DataDb;
 use wk_store::keys::{chan, hash_uid};
 use wk_types::limits::UNREAD_TOTALS_MAX;
-use wk_types::sync_filter::user_facing_id;
-use wk_types::{ChannelType, SYSTEM_UID};
+use wk_types::{ChannelType};
 
+use super::attention::UserChat;
 use super::conversation_sync::read_logs;
 use super::{history_start, keys, read};
 use crate::error::RequestRefusal;
@@ -119,8 +119,8 @@ fn list_chats(
         }
         let kind = ChannelType(channel_type);
         let bucket = keys::bucket(id);
-        let is_listed = row.is_chat() && user_facing_id(uid, id, kind) != SYSTEM_UID;
-        if !is_listed || row.settings.is_muted_at(now_ms) || !db.covers(bucket) {
+        let chat = UserChat { uid, kind, id };
+        if !chat.counts_for_badge(&row, now_ms) || !db.covers(bucket) {
             return Ok(true);
         }
         let hidden_seq = if is_reused_uid { history_start::hidden_seq(db, uid, kind, id)? } else { 0 };

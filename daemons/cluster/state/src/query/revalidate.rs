@@ -1,10 +1,11 @@
 //! Compares copies of messages with the stored ones, so that webhooks and resends never carry a text that was edited or
-//! deleted. Also finds the receivers who have read a message, or have muted its chat.
+//! deleted. Also finds the receivers who have read a message, or must get no push for it.
 
 use bytes::BytesMut;
 use wk_link::record::{EditInfo, Message, StoredMessage, decode_row};
 use wk_proto::cluster::v1 as pb;
 use wk_store::{Cf, ChannelNumber, DataDb, StoreError, keys};
+use wk_types::ChannelType;
 use wk_types::channel::CMD_SUFFIX;
 
 use crate::error::RequestRefusal;
@@ -13,6 +14,7 @@ use crate::messages::channel_heads::last_seq_of_sender;
 use crate::messages::message_log::malformed_row;
 use crate::messages::read::row_key;
 use crate::messages::rows::ChannelRow;
+use crate::metadata::attention::UserChat;
 use crate::metadata::conversation::ConversationRow;
 
 /// Returns the state of each message. Ends early when the response gets too large.
@@ -30,7 +32,7 @@ pub fn revalidate(db: &DataDb, request: &pb::CurrentRequest, now_ms: i64) -> Res
     Ok(reply)
 }
 
-fn revalidate_one(db: &DataDb, message: &pb::MessageCopy, now_ms: i64) -> Result<pb::CurrentMessage, StoreError> {
+fn revalidate_one(db: &DataDb, message: &pb::MessageCopy, now_ms: i64) -> Result<pb::CurrentMessage, RequestRefusal> {
     let mut state = pb::CurrentMessage::default();
     let Some(channel_ref) = &message.channel else { return Ok(state) };
     let Ok((bucket, key)) = row_key(channel_ref) else { return Ok(state) };
@@ -54,16 +56,24 @@ fn revalidate_one(db: &DataDb, message: &pb::MessageCopy, now_ms: i64) -> Result
     if row_for_readers.is_none() && !message.find_muted {
         return Ok(state);
     }
+    let Ok(kind) = u8::try_from(channel_ref.r#type).map(ChannelType) else { return Ok(state) };
     for uid in &message.receivers {
         let Ok(key) = crate::metadata::keys::conversation(uid, channel_ref) else { continue };
         let conversation = db.get(Cf::Meta, key)?.map(|value| ConversationRow::decode(&value)).transpose()?;
-        let ConversationRow { receipt_seq, settings, .. } = conversation.unwrap_or_default();
+        let conversation = conversation.unwrap_or_default();
         if let Some(row) = &row_for_readers
-            && u64::from(receipt_seq.max(last_seq_of_sender(db, bucket, row, keys::hash_uid(uid))?)) >= message.seq
+            && u64::from(conversation.receipt_seq.max(last_seq_of_sender(db, bucket, row, keys::hash_uid(uid))?))
+                >= message.seq
         {
             state.readers.push(uid.clone());
-        } else if message.find_muted && settings.is_muted_at(now_ms) {
-            state.muted.push(uid.clone());
+        } else if message.find_muted {
+            if conversation.settings.is_muted_at(now_ms) {
+                state.muted.push(uid.clone());
+            }
+            let chat = UserChat { uid, kind, id: &channel_ref.id };
+            if chat.hides_message(db, &conversation, message.seq)? {
+                state.hidden.push(uid.clone());
+            }
         }
     }
     Ok(state)

@@ -1,5 +1,6 @@
 //! Keeps `msg.offline` current: a notice that has waited gets the present text, loses the receivers who have read the
-//! message, and is dropped if the message was deleted. The same query finds `muted_uids`. Does no I/O.
+//! message, and is dropped if the message was deleted. The same query finds `muted_uids` and `hidden_uids`. Does no
+//! I/O.
 
 use std::time::Duration;
 

@@ -76,8 +76,14 @@ pub(super) struct Notice {
     pub(super) size: usize,
     /// Last comparison with the stored message.
     pub(super) refreshed: Option<RefreshTime>,
-    /// Receivers who had muted the chat at that time. `None`: the endpoint does not want them.
-    pub(super) muted_uids: Option<Vec<String>>,
+    /// Result of that comparison. `None`: the endpoint does not want it.
+    pub(super) silenced: Option<SilencedReceivers>,
+}
+
+/// Receivers of a notice who have muted the chat, and those whose list hides it.
+pub(super) struct SilencedReceivers {
+    pub(super) muted: Vec<String>,
+    pub(super) hidden: Vec<String>,
 }
 
 /// Notices that are sent together and fail together: the parts of one message, or one event.
@@ -111,7 +117,7 @@ impl Notice {
             ready_at,
             seq: 0,
             refreshed: None,
-            muted_uids: None,
+            silenced: None,
         }
     }
 
@@ -223,6 +229,8 @@ struct OfflinePayload<'a> {
     compress_to_uids: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     muted_uids: Option<Vec<&'a str>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    hidden_uids: Vec<&'a str>,
     source_id: u64,
 }
 
@@ -245,8 +253,10 @@ fn offline_payloads<'a>(
     let receivers: Vec<&str> =
         parts.iter().flat_map(|part| part.receivers.iter()).filter(|uid| seen.insert(*uid)).collect();
     let mut muted: Option<HashSet<&str>> = None;
-    for uids in unit.iter().filter_map(|notice| notice.muted_uids.as_ref()) {
-        muted.get_or_insert_default().extend(uids.iter().map(String::as_str));
+    let mut hidden = HashSet::new();
+    for silenced in unit.iter().filter_map(|notice| notice.silenced.as_ref()) {
+        muted.get_or_insert_default().extend(silenced.muted.iter().map(String::as_str));
+        hidden.extend(silenced.hidden.iter().map(String::as_str));
     }
     if let Some(muted) = muted.as_mut().filter(|muted| !muted.is_empty()) {
         let mentions = Mentions::parse(first.message.payload);
@@ -256,12 +266,14 @@ fn offline_payloads<'a>(
         let message = MessageResp::from_stored_verbatim(first.channel_id, first.channel_type, &stored_message);
         let muted_uids =
             muted.as_ref().map(|muted| to_uids.iter().copied().filter(|uid| muted.contains(uid)).collect());
+        let hidden_uids = to_uids.iter().copied().filter(|uid| hidden.contains(uid)).collect();
         let uncompressed = |to_uids| OfflinePayload {
             message,
             to_uids,
             compress: "",
             compress_to_uids: String::new(),
             muted_uids,
+            hidden_uids,
             source_id: u64::from(node.0),
         };
         if to_uids.len() <= compress_above {

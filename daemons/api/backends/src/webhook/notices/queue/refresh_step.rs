@@ -11,7 +11,7 @@ use wk_proto::cluster::v1 as pb;
 use super::{Action, CallState, NoticeQueue, Now};
 use crate::webhook::notices::batch::Batch;
 use crate::webhook::notices::refresh::{self, RefreshContext, RefreshTime};
-use crate::webhook::notices::requests::Notice;
+use crate::webhook::notices::requests::{Notice, SilencedReceivers};
 
 /// Delay after the cluster has not answered.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -54,7 +54,10 @@ impl NoticeQueue {
         let apply = |notice: &mut Notice| {
             let Some(current) = by_seq.get(&notice.seq) else { return };
             notice.body = refresh::apply_changes(&notice.body, current).unwrap_or_else(|| notice.body.clone());
-            notice.muted_uids = time.ctx.wants_muted_uids.then(|| current.muted.clone());
+            if time.ctx.wants_muted_uids {
+                notice.silenced =
+                    Some(SilencedReceivers { muted: current.muted.clone(), hidden: current.hidden.clone() });
+            }
             notice.refreshed = Some(time);
         };
         for (key, seq) in notices {

@@ -95,13 +95,13 @@ async fn failover_serves_no_overdue_message() -> anyhow::Result<()> {
     ensure!(!groups_of_first.is_empty(), "the first node leads none of the groups");
     try_join_all(groups.iter().map(|group| send(&api, group, "brief", 1))).await?;
     // No other node may lead before the deadline.
-    second.signal_all(Signal::STOP)?;
-    third.signal_all(Signal::STOP)?;
+    second.signal_all(Signal::SIGSTOP)?;
+    third.signal_all(Signal::SIGSTOP)?;
     first.kill_all().await?;
     std::fs::write(&delay_file, "200")?;
     outlast(1).await?;
-    second.signal_all(Signal::CONT)?;
-    third.signal_all(Signal::CONT)?;
+    second.signal_all(Signal::SIGCONT)?;
+    third.signal_all(Signal::SIGCONT)?;
 
     // For each group, one of the two nodes is a follower.
     let check_first_history = async |node: &Node, group: &str| {

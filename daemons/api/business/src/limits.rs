@@ -338,3 +338,8 @@ const _: () = assert!(
 /// An incremental sync also returns the changes of this time before its `version`. It covers the difference between the
 /// clocks of the nodes, and the time between the timestamp of a change and its commit.
 pub const SYNC_CLOCK_TOLERANCE: Duration = Duration::from_secs(5);
+/// A sync with an older `version` returns all conversations. It is the time for which the cluster daemon keeps the
+/// conversation of a removed member.
+pub const SYNC_VERSION_AGE_MAX: Duration = Duration::from_secs(30 * 86_400);
+/// A sync without pages reads no further message at this multiple of [`SYNC_BYTES_MAX`], or of its replacements.
+pub const SYNC_CUT_BYTES_FACTOR: usize = 8;

@@ -25,11 +25,10 @@ use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, internal_error};
 use crate::events::open_streams::take_open_streams;
 use crate::events::stream_state::{fill_stream_state, select_stream_messages};
 use crate::infra::memory_budget;
-use crate::limits::{SYNC_CHANNELS_MAX, SYNC_LIMIT_MAX};
+use crate::limits::{SYNC_CHANNELS_MAX, SYNC_CUT_BYTES_FACTOR, SYNC_LIMIT_MAX};
 use crate::node::{Node, NodeError};
 use crate::{history, history_start};
 
-const SYNC_CUT_BYTES_FACTOR: usize = 8;
 const ROWS_READ_FAILED: &str = "获取会话失败！";
 /// Default number of messages for each channel.
 const MESSAGE_COUNT_DEFAULT: u32 = 15;

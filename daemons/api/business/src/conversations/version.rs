@@ -8,9 +8,8 @@ use std::ops::Range;
 use wk_os::clock::millis_i64;
 
 use crate::dto::ConversationSync;
-use crate::limits::{ORDER_CACHE_TTL, SYNC_CLOCK_TOLERANCE};
+use crate::limits::{ORDER_CACHE_TTL, SYNC_CLOCK_TOLERANCE, SYNC_VERSION_AGE_MAX};
 
-const SYNC_VERSION_AGE_MAX: std::time::Duration = std::time::Duration::from_secs(30 * 86_400);
 const NS_PER_MS: i64 = 1_000_000;
 /// Versions of a first sync that is not complete: the start of this range, plus the time of that sync in ms. No unit
 /// of time has such values for the present. In ns they are in 1970, so every complete sync has a larger version.

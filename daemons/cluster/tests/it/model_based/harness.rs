@@ -28,9 +28,10 @@ struct FakeGroup {
 
 /// A slot group and a channel group of the same shard.
 pub(super) struct Harness {
-    dir: TempDir,
     pub(super) db: DataDb,
     groups: [FakeGroup; 2],
+    /// Dropped after the database, whose last flush would otherwise fail and pause for a second.
+    dir: TempDir,
     /// Number of restores so far.
     pub(super) restores: u32,
 }
@@ -102,7 +103,7 @@ impl Harness {
         let dir = tempfile::tempdir().expect("a folder");
         let db = DataDb::open(dir.path(), &Options::default()).expect("a database");
         let groups = machines(&db).map(FakeGroup::new);
-        Self { dir, db, groups, restores: 0 }
+        Self { db, groups, dir, restores: 0 }
     }
 
     fn propose(&mut self, group: usize, command: Bytes) -> u64 {
@@ -154,7 +155,8 @@ impl Harness {
             machine.on_snapshot_installed().expect("its new rows");
             group.machine = machine;
         }
-        (self.dir, self.db) = (dir, db);
+        self.db = db;
+        self.dir = dir;
         self.flush();
     }
 
@@ -194,7 +196,8 @@ impl Harness {
         for ((group, machine), next_index) in self.groups.iter_mut().zip(machines(&db)).zip(backup.next_indexes) {
             *group = FakeGroup { next_index, ..FakeGroup::new(machine) };
         }
-        (self.dir, self.db) = (dir, db);
+        self.db = db;
+        self.dir = dir;
     }
 
     /// Simulates a crash: continues with a copy of the database files, which lacks all unflushed data.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use futures_util::future::try_join_all;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use wk_os::clock::unix_ms;
@@ -12,10 +13,11 @@ use wk_testkit::poll::Poller;
 use wk_testkit::webhook_sink::WebhookSink;
 
 use super::{ENFORCE, message, send, texts};
+use crate::cluster::start_three_nodes_with_env;
 
 /// Waits until exactly these messages were announced, each as `id/type/sequence`. Returns the `client_msg_no`s of the
 /// commands.
-pub(super) async fn wait_expired(client: &mut Client, expected: &[&str]) -> anyhow::Result<Vec<String>> {
+async fn wait_expired(client: &mut Client, expected: &[&str]) -> anyhow::Result<Vec<String>> {
     let mut missing: BTreeSet<&str> = expected.iter().copied().collect();
     let mut msg_nos = Vec::new();
     while !missing.is_empty() {
@@ -88,4 +90,19 @@ async fn online_members_learn_of_expired_messages_also_after_a_crash() -> anyhow
     let pushed = sink.wait_events("msg.offline", |events| texts(events).contains(&"last")).await?;
     assert!(texts(&pushed).iter().all(|msg_no| !msg_no.starts_with("wk.")), "{pushed:?}");
     Ok(())
+}
+
+#[tokio::test]
+async fn messages_that_expire_during_a_failover_are_announced() -> anyhow::Result<()> {
+    let [mut first, second, third] = start_three_nodes_with_env(ENFORCE, [&[], &[], &[]]).await?;
+    let api = second.api().await?;
+    let groups: Vec<String> = (0..8).map(|number| format!("group{number}")).collect();
+    for group in &groups {
+        Poller::DEFAULT.retry(async || api.create_group(group, &["ben"]).await).await?;
+    }
+    let mut ben = Client::connect(third.tcp_addr().await?, &Login::new("ben")).await?;
+    try_join_all(groups.iter().map(|group| send(&api, group, "brief", 2))).await?;
+    first.kill_all().await?;
+    let expected: Vec<String> = groups.iter().map(|group| format!("{group}/2/1")).collect();
+    wait_expired(&mut ben, &expected.iter().map(String::as_str).collect::<Vec<_>>()).await.map(drop)
 }

@@ -51,7 +51,7 @@ texts! {
     try_readers = "See who has read a message", "查看消息的已读人数";
     try_expire = "Send a message that disappears", "发送一条限时消息";
     try_react = "React to a message", "用表情回应一条消息";
-    try_mention = "Mention Ben in a muted, pinned group", "在免打扰的置顶群里 @Ben";
+    try_mention = "Mention Ben in a muted group", "在免打扰的群里 @Ben";
     try_offline = "Write while Ben is offline", "在 Ben 离线时发消息";
     try_ask = "Ask the assistant, watch it stream", "向助手提问，观看流式回答";
     try_phone = "Be Ben on your phone", "在手机上扮演 Ben";

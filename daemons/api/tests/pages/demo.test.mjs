@@ -533,9 +533,9 @@ test('a message disappears for both users, with its count, also on a device that
   await panel(page, 'ben').getByRole('button', { name: 'Ann' }).click();
   await panel(page, 'ben').getByText('That is the best kind of release').waitFor();
   await waitForCount(page.locator('.say', { hasText: 'a secret' }), 0);
-  assert.ok(await phone.getByText('a secret').isVisible());
+  assert.ok(await panel(phone, 'ann').getByText('a secret').isVisible());
   await phone.getByRole('button', { name: '恢复连接' }).click();
-  await phone.getByText('a secret').waitFor({ state: 'detached' });
+  await panel(phone, 'ann').getByText('a secret').waitFor({ state: 'detached' });
 });
 
 test('the scenarios show a reaction, an expiry and a mention, and the headers stay small', async (t) => {

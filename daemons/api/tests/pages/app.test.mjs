@@ -420,7 +420,7 @@ test('the recipe for reactions fetches only for the open chat, and only after ma
   const pages = await openBoth(t, 'host');
   const closed = await openApp(t, 'host');
   const waitForReactions = (expected) => Promise.all(pages.map((page) => until(async () => {
-    assert.equal(await page.evaluate(() => JSON.stringify(globalThis.app.reactions.get('party:2:1'))), JSON.stringify(expected));
+    assert.deepEqual(await page.evaluate(() => globalThis.app.reactions.get('party:2:1')), expected);
     return true;
   }, 'the reactions')));
   const fetchers = new Set();
@@ -434,7 +434,7 @@ test('the recipe for reactions fetches only for the open chat, and only after ma
   assert.equal(fetchers.size, 0);
   await Promise.all(crowd.map((guest) => react(guest, '👍')));
   await react('host', '');
-  await waitForReactions({ totals: [{ emoji: '👍', count: 30 }] });
+  await waitForReactions({ totals: [{ emoji: '👍', count: 30 }], own: undefined });
   assert.equal(fetchers.has(closed), false);
 });
 

@@ -145,7 +145,11 @@ impl Generator {
 
     fn outage(&mut self) -> Step {
         let index = self.0.below(INSTANCES.len());
-        let instances = self.pick::<&[&str]>(&[&INSTANCES, &[CLUSTER_INSTANCE], &INSTANCES[index..=index]]);
+        let instances: &[&str] = match self.0.below(5) {
+            0 => &INSTANCES[index..=index],
+            1 | 2 => &INSTANCES,
+            _ => &[CLUSTER_INSTANCE],
+        };
         let badge = self.pick(&[Badge::RedDot, Badge::RedDot, Badge::Silent]);
         Step::ExpireDuringOutage(self.side(), badge, self.mention(), instances)
     }

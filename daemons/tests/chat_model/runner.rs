@@ -159,8 +159,13 @@ impl<'a> Runner<'a> {
             Step::Settings(Side(user, _), ..) => vec![user],
             _ => return Ok(()),
         };
+        let user = users[self.number % users.len()];
+        // Only this route shows messages to a removed member.
+        if matches!(step, Step::Message(..)) {
+            self.check_named_chats(user).await?;
+        }
         self.check_unread_totals().await?;
-        self.check_list(users[self.number % users.len()], Filter::All, Port::Backend, Paging::Whole).await
+        self.check_list(user, Filter::All, Port::Backend, Paging::Whole).await
     }
 
     async fn check_all(&self) -> anyhow::Result<()> {

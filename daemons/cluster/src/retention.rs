@@ -27,7 +27,7 @@ use wk_types::channel::strip_cmd_suffix;
 
 use crate::config::{RetentionLimits, RetentionSettings};
 
-pub use count_backfill::backfill_counts;
+pub use count_backfill::CountBackfiller;
 pub use expiry::Expirer;
 pub use removal::Remover;
 pub use sweeper::Sweeper;

@@ -95,10 +95,18 @@ fn reconcile_channel(
     if stored.last_seq == 0 && stored.first_seq == 0 {
         row.first_seq = present.first().map_or(0, |seqs| seqs.start);
     }
+    let tombstones = read_tombstones(db, bucket, number)?;
+    // Readers and the backfill of counts look for index rows only if the channel's row says that there are some.
+    let last_tombstone_seq = tombstones.last().map_or(0, |seqs| row.last_seq.min(seqs.end - 1));
+    row.last_tombstone_seq = row.last_tombstone_seq.max(u32::try_from(last_tombstone_seq).unwrap_or(u32::MAX));
+    row.last_reaction_seq = row.last_reaction_seq.max(read_last_reaction_seq(db, bucket, number)?);
+    if row.last_tombstone_seq != 0 || row.last_reaction_seq != 0 {
+        row.senders.get_or_insert_default();
+    }
     if row != stored {
         batch.put(Cf::Chan, key, row.encode());
     }
-    present.extend(read_tombstones(db, bucket, number)?);
+    present.extend(tombstones);
     let missing = gaps(row.first_seq.max(1)..row.last_seq + 1, present);
     if !missing.is_empty() {
         let missing = missing.into_iter().map(|seqs| [seqs.start, seqs.end - 1]).collect();
@@ -171,6 +179,14 @@ fn read_tombstones(db: &DataDb, bucket: Bucket, number: ChannelNumber) -> Result
         true
     })?;
     Ok(found)
+}
+
+/// Position of the last change of a reaction that is stored. 0: there is none.
+fn read_last_reaction_seq(db: &DataDb, bucket: Bucket, number: ChannelNumber) -> Result<u64, StoreError> {
+    let [from, to] = [0, u64::MAX].map(|seq| keys::idx_reaction_change(bucket, number, seq));
+    let last_key =
+        db.range(Cf::Idx, from, to, Direction::Backward, 1)?.pop().and_then(|(key, _)| keys::idx_decode(&key));
+    Ok(if let Some(IdxKey::ReactionChange { reaction_seq, .. }) = last_key { reaction_seq } else { 0 })
 }
 
 #[cfg(test)]

@@ -36,7 +36,7 @@ use crate::limits::{READER_THREADS, SEARCH_THREADS, SLOW_READER_THREADS};
 use crate::maintenance::{self, Maintenance};
 use crate::metrics::Metrics;
 use crate::read_pool::{Priority, ReadPool};
-use crate::retention::{Expirer, Remover, Sweeper, backfill_counts};
+use crate::retention::{CountBackfiller, Expirer, Remover, Sweeper};
 use crate::routing::{Barrier, Forwarder, OverdueShards};
 use crate::rpc::admin::AdminService;
 use crate::rpc::locks::LocksService;
@@ -390,7 +390,9 @@ fn start_housekeeping(
         dir: config.dir.clone(),
     };
     tasks.spawn(stop.clone().run_until_cancelled_owned(Box::pin(expirer.run())));
-    tasks.spawn(stop.clone().run_until_cancelled_owned(Box::pin(backfill_counts(dispatcher.remover.clone()))));
+    let write_gate = Arc::clone(dispatcher.appender.write_gate());
+    let backfiller = CountBackfiller { remover: dispatcher.remover.clone(), write_gate };
+    tasks.spawn(stop.clone().run_until_cancelled_owned(Box::pin(backfiller.run())));
     let delay = config.feature_raise_delay;
     tasks.spawn(maintenance::raise_features(node_group, cluster_state, db.clone(), delay, fallbacks, stop.clone()));
     tasks.spawn(maintenance::flush_loop(groups, db, config.flush_interval, metrics, stop));

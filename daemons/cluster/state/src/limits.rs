@@ -67,9 +67,9 @@ pub const ROWS_PER_READ_MAX: u32 = 10_000;
 /// Maximum number of deletions, and of runs of messages without the red dot, that are subtracted from an unread count
 /// of a channel whose counts are not complete yet, the newest ones first. Also bounds a search for a mention.
 pub const UNREAD_INDEX_ROWS_MAX: usize = 20_000;
-/// Maximum number of reactions that one request adds up in a channel whose counts are not complete yet. Further
-/// messages get no totals.
-pub const UNCOUNTED_REACTIONS_MAX: usize = 200_000;
+/// Maximum number of reactions that one request adds up in a channel whose counts are not complete yet. Messages
+/// that would need more get no totals.
+pub const UNCOUNTED_REACTIONS_MAX: usize = 100_000;
 /// Number of rows that the backfill of counts reads for one log entry.
 pub const COUNT_BACKFILL_ROWS: usize = 2_000;
 /// Pause between two checks whether a group that this node leads needs that backfill.

@@ -54,7 +54,7 @@ impl Appender {
     }
 
     /// Decides whether this node accepts writes, of messages and of other data.
-    pub fn write_gate(&self) -> &WriteGate {
+    pub fn write_gate(&self) -> &Arc<WriteGate> {
         &self.write_gate
     }
 

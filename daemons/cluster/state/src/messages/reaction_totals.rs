@@ -143,12 +143,14 @@ impl TotalsWriter {
             self.set(batch, key.encode(emoji), None);
         }
         total.count = total.count.saturating_add_signed(change);
+        // The word of an erased user must not stay behind.
+        let is_cutoff_gone = total.count == 0 && total.emoji == ranking.cutoff.emoji;
         if total.count > 0
             && let Some(overflow) = ranking.insert(total)
         {
             self.set(batch, key.encode(&overflow.emoji), Some(overflow.encode().freeze()));
         }
-        if ranking.has_overflow() && ranking.totals.len() < LISTED_EMOJI_MAX {
+        if is_cutoff_gone || ranking.has_overflow() && ranking.totals.len() < LISTED_EMOJI_MAX {
             ranking = self.refill(db, batch, key, ranking)?;
         }
         self.put_ranking(batch, key, &ranking);

@@ -103,6 +103,11 @@ impl Parent {
         self.0.get(position(leaf_number, PARENT_LEAVES)).copied().unwrap_or_default()
     }
 
+    fn sum(&self, layer: Layer, leaf_numbers: Range<u64>) -> u64 {
+        let leaves = self.0.iter().take(position(leaf_numbers.end - 1, PARENT_LEAVES) + 1);
+        leaves.skip(position(leaf_numbers.start, PARENT_LEAVES)).map(|counts| u64::from(counts[layer as usize])).sum()
+    }
+
     fn set(&mut self, leaf_number: u64, counts: BitCounts) {
         let index = position(leaf_number, PARENT_LEAVES);
         self.0.resize(self.0.len().max(index + 1), [0, 0]);
@@ -140,16 +145,25 @@ impl SeqIndex {
 
     /// Number of sequence numbers of `seqs` that are in the layer. Reads at most the leaves at both ends.
     pub(super) fn count(&mut self, db: &DataDb, layer: Layer, seqs: Range<u64>) -> Result<u64, StoreError> {
-        let mut total = 0;
-        for (number, part) in split(seqs, LEAF_SEQS) {
-            total += match self.parent(db, number)?.get(number)[layer as usize] {
-                0 => 0,
-                LEAF_BITS => part.end - part.start,
-                count if part.end - part.start == LEAF_SEQS => count.into(),
-                _ => self.leaf(db, number)?.count(layer, part),
-            };
+        let whole_start = seqs.start.next_multiple_of(LEAF_SEQS).min(seqs.end);
+        let whole_end = (seqs.end - seqs.end % LEAF_SEQS).max(whole_start);
+        let mut total = self.count_in_leaf(db, layer, seqs.start..whole_start)?;
+        for (_, leaf_numbers) in split(whole_start / LEAF_SEQS..whole_end / LEAF_SEQS, PARENT_LEAVES) {
+            total += self.parent(db, leaf_numbers.start)?.sum(layer, leaf_numbers);
         }
-        Ok(total)
+        Ok(total + self.count_in_leaf(db, layer, whole_end..seqs.end)?)
+    }
+
+    fn count_in_leaf(&mut self, db: &DataDb, layer: Layer, seqs: Range<u64>) -> Result<u64, StoreError> {
+        if seqs.is_empty() {
+            return Ok(0);
+        }
+        let number = seqs.start / LEAF_SEQS;
+        Ok(match self.parent(db, number)?.get(number)[layer as usize] {
+            0 => 0,
+            LEAF_BITS => seqs.end - seqs.start,
+            _ => self.leaf(db, number)?.count(layer, seqs),
+        })
     }
 
     /// Returns the next *span* in one direction: messages without a long gap between them. Removes it from `seqs`,

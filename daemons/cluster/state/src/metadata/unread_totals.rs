@@ -7,8 +7,8 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Membership;
 use wk_store::DataDb;
 use wk_store::keys::{chan, hash_uid};
+use wk_types::ChannelType;
 use wk_types::limits::UNREAD_TOTALS_MAX;
-use wk_types::{ChannelType};
 
 use super::attention::UserChat;
 use super::conversation_sync::read_logs;

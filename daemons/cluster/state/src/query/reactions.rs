@@ -98,7 +98,13 @@ pub fn list_for_messages(
         let mut budget = UNCOUNTED_REACTIONS_MAX;
         for (seq, _) in messages {
             let own_key = ReactionKey::new(bucket, &row, seq, hash_uid(&request.uid));
-            let ranking = if row.has_counts { own_key.totals().read(db)? } else { rank(db, own_key, &mut budget)? };
+            let ranking = if row.has_counts {
+                own_key.totals().read(db)?
+            } else if reply.truncated_seqs.binary_search(&seq).is_ok() {
+                rank_stored(db, own_key, &mut budget)?
+            } else {
+                rank_listed(&reply.reactions, seq)
+            };
             let counts = ranking.into_proto();
             if !counts.is_empty() {
                 let own = if request.uid.is_empty() { None } else { own_key.read(db)? };
@@ -110,19 +116,30 @@ pub fn list_for_messages(
     Ok(reply)
 }
 
-/// Adds up the reactions to the message of `key`, for a channel whose counts are not complete yet. Reads at most
-/// `budget` rows.
-fn rank(db: &DataDb, key: ReactionKey, budget: &mut usize) -> Result<Ranking, StoreError> {
+/// Adds up the reactions to one message in a list that is sorted by message.
+fn rank_listed(reactions: &[pb::Reaction], message_seq: u64) -> Ranking {
+    let first = reactions.partition_point(|reaction| reaction.message_seq < message_seq);
+    let mut counts = EmojiCounts::new();
+    for reaction in reactions[first..].iter().take_while(|reaction| reaction.message_seq == message_seq) {
+        *counts.entry(reaction.emoji.as_str().into()).or_default() += 1;
+    }
+    Ranking::from_counts(counts).0
+}
+
+/// Adds up the stored reactions to the message of `key`. The ranking is empty if `budget` rows are not enough.
+fn rank_stored(db: &DataDb, key: ReactionKey, budget: &mut usize) -> Result<Ranking, StoreError> {
     let mut counts = EmojiCounts::new();
     let mut outcome = Ok(());
-    if *budget > 0 {
-        let from = ReactionKey { uid_hash: 0, ..key };
-        db.scan(Cf::Idx, &from.encode(), &key.next_message().encode(), Direction::Forward, |_, value| {
-            outcome = ReactionRow::decode(value).map(|reaction| reaction.add_to(&mut counts));
-            *budget -= 1;
-            outcome.is_ok() && *budget > 0
-        })?;
-    }
+    let from = ReactionKey { uid_hash: 0, ..key };
+    db.scan(Cf::Idx, &from.encode(), &key.next_message().encode(), Direction::Forward, |_, value| {
+        if *budget == 0 {
+            counts.clear();
+            return false;
+        }
+        *budget -= 1;
+        outcome = ReactionRow::decode(value).map(|reaction| reaction.add_to(&mut counts));
+        outcome.is_ok()
+    })?;
     outcome.map(|()| Ranking::from_counts(counts).0)
 }
 

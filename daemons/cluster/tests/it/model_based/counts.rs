@@ -322,6 +322,7 @@ impl World {
             last_message_seq: u64::MAX,
             with_totals: true,
             uid: "u50".into(),
+            limit: 30,
             ..Default::default()
         };
         assert_eq!(list_for_messages(&self.harness.db, &request).expect("rows").totals, expected);

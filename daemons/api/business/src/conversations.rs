@@ -45,6 +45,7 @@ pub use positions::{UnreadState, clear_unread, delete, delete_for_user, set_unre
 pub use readers::{count_readers, list_readers};
 pub use sync::{sync, sync_channels, sync_messages};
 use unread::ReadPosition;
+pub use version::UNKNOWN_VERSION;
 
 const CHANNEL_EMPTY: &str = "channel_id or channel_type cannot be empty";
 const UID_EMPTY: &str = "uid cannot be empty";

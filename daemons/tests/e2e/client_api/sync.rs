@@ -68,8 +68,10 @@ fn group_ids(prefix: &str, count: usize) -> Vec<String> {
     (0..count).map(|number| format!("{prefix}{number}")).collect()
 }
 
-async fn post(api: &Api, path: &str, id: &str, fields: Value) -> anyhow::Result<()> {
-    api.post_ok(path, &channel_body((id, 2), &fields)).await.map(drop)
+async fn post(api: &Api, path: &str, id: &str, mut body: Value) -> anyhow::Result<()> {
+    body["channel_id"] = id.into();
+    body["channel_type"] = 2.into();
+    api.post_ok(path, &body).await.map(drop)
 }
 
 #[tokio::test]
@@ -112,7 +114,23 @@ async fn phone_with_more_chats_than_the_limit_misses_no_change() -> anyhow::Resu
     assert!(phone.version() > version);
     assert_eq!(phone.0.len(), 1 + read.len() + 61);
 
+    check_incomplete_requests(&ann, &phone).await?;
     check_old_version(&ann, phone).await
+}
+
+async fn check_incomplete_requests(ann: &Api, phone: &Phone) -> anyhow::Result<()> {
+    let without_version = json!({"last_msg_seqs": "new0:2:1", "msg_count": 1});
+    let rows = ann.post_ok(SYNC, &without_version).await?;
+    assert!(rows.as_array().context("a list")?.iter().any(|row| row["channel_id"] == "new0"), "the state of a chat");
+
+    // The addition ends the overlap of syncs. So no chat has changed, but too many are unread.
+    let version = phone.version() + 5_001_000_001;
+    let without_names = json!({"version": version, "msg_count": 1});
+    let (rows, is_truncated) = ann.post_and_check_truncation(SYNC, &without_names).await?;
+    assert!(is_truncated);
+    assert!(rows[0]["version"].as_i64() >= Some(phone.version()));
+    assert_ne!(rows[0]["version"], version);
+    Ok(())
 }
 
 async fn check_pinned_chat_is_listed(api: &Api) -> anyhow::Result<()> {
@@ -146,11 +164,15 @@ async fn sync_of_large_messages_is_cut_and_progresses() -> anyhow::Result<()> {
     let fixture = fixture.await?;
     let ann = fixture.user_api("ann")?;
     let ids = group_ids("large", 44);
-    create_chats(&fixture.api, &ids, &STANDARD.encode(vec![b'x'; 1_000_000])).await?;
+    let payload = STANDARD.encode(vec![b'x'; 1_000_000]);
+    create_chats(&fixture.api, &ids[..1], &payload).await?;
+    post(&ann, SETTINGS, &ids[0], json!({"pinned_at": 1})).await?;
+    create_chats(&fixture.api, &ids[1..], &payload).await?;
     let started = unix_ms() * 1_000_000;
     let mut phone = Phone::default();
     assert!(phone.sync(&ann).await?);
     assert!(phone.0.len() < ids.len());
+    assert!(phone.0.contains_key(&ids[0]), "the oldest chat is pinned");
     assert!(phone.version() < started);
     for id in &ids {
         post(&ann, "/conversations/clearUnread", id, json!({})).await?;

@@ -5,8 +5,10 @@
 
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Membership;
+use wk_types::channel::CMD_SUFFIX;
 use wk_types::{ChannelKey, ChannelType};
 
+use super::{head_query, read_recent_messages};
 use crate::access::is_receiver_of;
 use crate::limits::QUERIES_PER_LOOKUP;
 use crate::node::queries::{channel_ref, lookup_all, to_channel_key};
@@ -95,11 +97,28 @@ pub(super) async fn last_visible_seqs(
     Ok(last_seqs)
 }
 
-/// Time from which a removed member may see no edit. `None`: the user was not removed. Unit: ms since 1970.
-pub(super) fn visible_edits_end_ms(row: Option<&pb::Conversation>) -> Option<i64> {
-    let row = row.filter(|row| row.membership() == Membership::Left)?;
-    // The time of the row is that of the removal, unless the user has acknowledged commands since.
-    Some(if row.commands == 0 { row.updated_at_ms } else { 0 })
+/// Returns for each channel the time from which a removed member may see no edit. `None`: the user was not removed.
+/// Unit: ms since 1970.
+pub(super) async fn visible_edit_ends(
+    node: &dyn Node,
+    uid: &str,
+    rows: &[(ChannelKey, Option<pb::Conversation>)],
+) -> Result<Vec<Option<i64>>, NodeError> {
+    let mut command_logs = Vec::new();
+    for (channel, _) in rows.iter().filter(|(_, row)| tombstone(row).is_some()) {
+        command_logs.push(ChannelKey::new([channel.routing_id(), CMD_SUFFIX].concat(), channel.kind));
+    }
+    let mut heads = read_recent_messages(node, &command_logs, |log| head_query(uid, log, 0), 0).await?.into_iter();
+    let mut to_end_ms = |row: &pb::Conversation| {
+        // The time of the row is that of the removal, unless the user has acknowledged commands since.
+        let has_commands = heads.next().and_then(|recent| recent.head).is_some_and(|head| head.last > 0);
+        if has_commands && row.commands > 0 { 0 } else { row.updated_at_ms }
+    };
+    Ok(rows.iter().map(|(_, row)| tombstone(row).map(&mut to_end_ms)).collect())
+}
+
+fn tombstone(row: &Option<pb::Conversation>) -> Option<&pb::Conversation> {
+    row.as_ref().filter(|row| row.membership() == Membership::Left)
 }
 
 fn known_membership(channel: &ChannelKey, row: Option<&pb::Conversation>) -> Membership {

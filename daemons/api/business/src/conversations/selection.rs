@@ -28,7 +28,7 @@ const PAGE_SIZE_MAX: usize = 500;
 pub(super) struct Page<T> {
     pub(super) items: Vec<T>,
     pub(super) has_more: bool,
-    /// A limit has left out conversations, which no later page has either.
+    /// A limit has left out conversations, so the version must not advance.
     pub(super) is_cut: bool,
 }
 
@@ -156,7 +156,14 @@ async fn matching_entries(
             if filter == Filter::Unread || filter != Filter::All && entries.len() > count {
                 entries = sort_by_need(node, &query.uid, entries, filter).await?;
             }
-            is_cut |= truncate_unpinned(&mut entries, count, |entry| entry.conversation.as_ref());
+            let changed_count = count_changed(&entries);
+            if truncate_unpinned(&mut entries, count, |entry| entry.conversation.as_ref()) {
+                memory_budget::mark_truncated();
+                // COMPAT: a client that names no chats is cut in every sync while it has too many unread ones. Its
+                // version may advance over those without a change, because every sync selects them.
+                let is_always_cut = matches!(filter, Filter::ChangedSince(_)) && query.last_msg_seqs.is_empty();
+                is_cut |= !is_always_cut || count_changed(&entries) < changed_count;
+            }
             entries.extend(exempt);
             entries.sort_by_key(|entry| Reverse(entry.last_ms));
         }
@@ -164,6 +171,10 @@ async fn matching_entries(
             return Ok(Page { items: entries, has_more: false, is_cut });
         }
     }
+}
+
+fn count_changed(entries: &[pb::SyncEntry]) -> usize {
+    entries.iter().filter(|entry| entry.has_new_state).count()
 }
 
 /// An incremental sync cuts only chats that the client can name next time, so that its repetition progresses.

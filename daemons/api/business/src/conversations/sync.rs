@@ -5,7 +5,7 @@ use wk_types::limits::ID_BYTES_MAX;
 use wk_types::sync_filter::user_facing_id;
 use wk_types::{ChannelKey, ChannelType};
 
-use super::membership::{last_visible_seqs, visible_edits_end_ms};
+use super::membership::{last_visible_seqs, visible_edit_ends};
 use super::named::NamedChats;
 use super::removals::to_removal;
 use super::selection::{Page, entry_unread_query, is_returned, select_page};
@@ -124,7 +124,10 @@ async fn read_messages(
     let mut entries: Vec<_> = entries.into_iter().filter(is_wanted).enumerate().collect();
     if bytes_max < usize::MAX && entries.iter().any(|(_, entry)| entry.recent.is_none()) {
         // Messages that the client lacks are read first, so that the repetition of a cut sync progresses.
-        entries.sort_by_cached_key(|(_, entry)| (entry.recent.is_none(), has_newest_message(named, entry)));
+        entries.sort_by_cached_key(|(_, entry)| {
+            let is_unpinned = entry.conversation.as_ref().is_none_or(|row| row.pinned_at == 0);
+            (entry.recent.is_none(), has_newest_message(named, entry), is_unpinned)
+        });
     }
     let mut recents = Vec::with_capacity(entries.len());
     recents.extend(entries.iter_mut().map_while(|(_, entry)| entry.recent.take()));
@@ -217,7 +220,7 @@ pub async fn sync_channels(
     let hidden_seqs =
         history_start::hidden_seqs(node, uid, &channels.iter().collect::<Vec<_>>()).await.map_err(to_api_error)?;
     let last_seqs = last_visible_seqs(node, uid, &rows).await.map_err(to_api_error)?;
-    let edit_ends: Vec<_> = rows.iter().map(|(_, row)| visible_edits_end_ms(row.as_ref())).collect();
+    let edit_ends = visible_edit_ends(node, uid, &rows).await.map_err(to_api_error)?;
     let mut entries = Vec::with_capacity(rows.len());
     for (((channel, row), after_seq), up_to_seq) in rows.into_iter().zip(hidden_seqs).zip(last_seqs) {
         let mut row = row.unwrap_or_default();
@@ -279,8 +282,8 @@ pub async fn sync_messages(
         for ((query, last_seq), (_, row)) in queries.iter_mut().zip(last_seqs).zip(&rows) {
             // COMPAT: backends also name users who have no conversation with the channel, such as a sender.
             query.up_to_seq = if row.is_some() { last_seq } else { None };
-            edit_ends.push(visible_edits_end_ms(row.as_ref()));
         }
+        edit_ends = visible_edit_ends(node, uid, &rows).await.map_err(to_api_error)?;
     }
     let newest_first = request.order_by_last == 1;
     let recents = read_recent_messages(node, &queries, Clone::clone, if newest_first { limit } else { 0 });

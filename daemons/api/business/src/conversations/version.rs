@@ -14,6 +14,8 @@ const NS_PER_MS: i64 = 1_000_000;
 /// Versions of a first sync that is not complete: the start of this range, plus the time of that sync in ms. No unit
 /// of time has such values for the present. In ns they are in 1970, so every complete sync has a larger version.
 const INCOMPLETE_VERSIONS: Range<i64> = 100_000_000_000_000..200_000_000_000_000;
+/// Version of a client whose chats are of unknown age. A sync with it returns the state of all.
+pub const UNKNOWN_VERSION: i64 = INCOMPLETE_VERSIONS.start;
 
 /// The conversations that a request wants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,23 +75,20 @@ impl Filter {
 /// The `version` of a response with `conversation.exact`. `is_cut`: a limit has left conversations out.
 pub(super) fn response_version(request: &ConversationSync, filter: Filter, is_cut: bool, now_ms: i64) -> i64 {
     let names_chats = !request.last_msg_seqs.is_empty();
-    let is_paged = request.page > 0;
-    // Without a version, the response has no changes of the state of named chats.
-    let lacks_states = filter == Filter::All && names_chats;
-    // Pages without a version are a list of the newest chats, which the client reads anew each time.
-    let is_complete = !(is_cut || lacks_states) || is_paged && filter.since_ms().is_none();
-    if is_complete {
-        // Later pages have only the conversations that the first one has selected.
-        let order_age_ms = if request.page > 1 { millis_i64(ORDER_CACHE_TTL) } else { 0 };
-        return (now_ms - order_age_ms).saturating_mul(NS_PER_MS);
+    // Without a version, the response has no changes of the state of named chats. COMPAT: pages without a version are
+    // a new list.
+    let lacks_states = filter == Filter::All && names_chats && request.page <= 0;
+    // Later pages have only the conversations that the first one has selected.
+    let time_ms = if request.page > 1 { now_ms - millis_i64(ORDER_CACHE_TTL) } else { now_ms };
+    if !is_cut && !lacks_states {
+        return time_ms.saturating_mul(NS_PER_MS);
     }
     if (1..=now_ms).contains(&(request.version / NS_PER_MS - millis_i64(SYNC_CLOCK_TOLERANCE))) {
         request.version
     } else if names_chats || request.version > 0 {
-        // The age of the client's copies is unknown.
-        INCOMPLETE_VERSIONS.start
+        UNKNOWN_VERSION
     } else {
-        INCOMPLETE_VERSIONS.start + now_ms
+        INCOMPLETE_VERSIONS.start + time_ms
     }
 }
 
@@ -140,7 +139,7 @@ mod tests {
         assert_eq!(version_after(&next, false), NOW);
         // A client that names no chats would get the same ones again.
         assert_eq!(Filter::new(&request(version, "", 0), true, NOW_MS), Filter::ChangedSince(NOW_MS - 5_000));
-        assert_eq!(version_after(&request(0, "", 1), true), NOW);
+        assert_eq!(version_after(&request(0, "", 1), true), version);
     }
 
     #[test]

@@ -240,7 +240,10 @@ pub(super) async fn sync_conversations(
     }
     // COMPAT: without `conversation.exact`, no page means the first one.
     let page = if api.config.exact_conversations { params.page } else { params.page.max(1) };
+    // A phone whose first sync was empty has no version, although live messages have given it chats.
+    let lacks_version = api.config.exact_conversations && page <= 0 && params.version <= 0 && !names.is_empty();
     let request = ConversationSync {
+        version: if lacks_version { conversations::UNKNOWN_VERSION } else { params.version },
         login_uid: uid.clone(),
         uid: uid.clone(),
         msg_count: params.msg_count.min(CLIENT_RECENT_MESSAGES_MAX),

@@ -76,7 +76,7 @@ async fn dispatch(State((local, port)): State<(LocalRoutes, Port)>, mut request:
     let is_sync = node == Node::Unpaged;
     let router = match port {
         Port::Http | Port::Https => Some(&routers.business),
-        // Clients always read their conversations in pages.
+        // The body that tells whether a client wants pages is not read before the client is authenticated.
         Port::Clients if !is_sync => routers.clients.as_ref(),
         Port::Clients | Port::Manager | Port::Demo => None,
     };

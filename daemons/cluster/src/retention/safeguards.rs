@@ -20,7 +20,7 @@ pub fn removal_cutoff_s(db: &DataDb, group: GroupId, now_s: i64, min_age_s: i64)
 
 /// Storage time of the first message that some consumer of the journal has not read. Unit: s.
 fn oldest_unread_time(db: &DataDb, group: GroupId) -> Result<Option<i64>, StoreError> {
-    next_message_time(db, group, Cursors::load(db, group)?.consumed_upto())
+    next_message_time(db, group, Cursors::load(db, group)?.messages_consumed_upto())
 }
 
 /// Time at which the first message after an index of the journal was stored. Unit: s.

@@ -30,7 +30,7 @@ use crate::limits::{
 use crate::node::Node;
 use crate::node::queries::to_channel_key;
 
-/// Name of the cursors.
+/// Name of the cursors. The cluster daemon knows it, so that they do not protect messages from retention limits.
 const CONSUMER: &str = "expiry-notices";
 /// Bucket of a cursor for a whole group. It has no messages.
 const WHOLE_GROUP: u32 = 0xffff;

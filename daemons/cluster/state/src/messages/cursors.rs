@@ -19,6 +19,8 @@ use crate::limits::{CURSORS_PER_GROUP_MAX, JOURNAL_SUMMARY_STEP, JOURNAL_TRUNCAT
 
 /// Consumer that distributes messages. It has one cursor for each bucket.
 pub const DISPATCH_CONSUMER: &str = "dispatch";
+/// Consumer in the api that announces expired messages. It reads only the rows about changes.
+const EXPIRY_CONSUMER: &str = "expiry-notices";
 /// Bucket number of a cursor for the whole group.
 pub const WHOLE_GROUP: u16 = 0xffff;
 
@@ -127,8 +129,17 @@ impl Cursors {
 
     /// Journal index up to which every consumer has read all rows of its buckets.
     pub fn consumed_upto(&self) -> u64 {
-        let blocking =
-            self.positions.values().flatten().filter(|(bucket, position)| self.has_rows_after(**bucket, **position));
+        self.slowest_position(self.positions.values())
+    }
+
+    /// Like [`Self::consumed_upto`], for the consumers that read new messages.
+    pub fn messages_consumed_upto(&self) -> u64 {
+        let readers = self.positions.iter().filter(|(consumer, _)| &***consumer != EXPIRY_CONSUMER);
+        self.slowest_position(readers.map(|(_, buckets)| buckets))
+    }
+
+    fn slowest_position<'a>(&self, consumers: impl Iterator<Item = &'a BTreeMap<u16, u64>>) -> u64 {
+        let blocking = consumers.flatten().filter(|(bucket, position)| self.has_rows_after(**bucket, **position));
         blocking.map(|(_, position)| *position).min().unwrap_or(self.newest_index)
     }
 
@@ -198,6 +209,17 @@ impl Cursors {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cursor_of_expiry_notices_keeps_journal_rows_but_no_messages() {
+        let mut cursors = Cursors::default();
+        cursors.record_row(1, 9);
+        for (consumer, index) in [(EXPIRY_CONSUMER, 2), ("webhook", 5)] {
+            assert!(cursors.apply_change(&CursorChange { consumer, bucket: WHOLE_GROUP, index, remove: false }, 9));
+        }
+        assert_eq!(cursors.consumed_upto(), 2);
+        assert_eq!(cursors.messages_consumed_upto(), 5);
+    }
 
     fn cursor_change(consumer: &str, bucket: u16, index: u64) -> CursorChange<'_> {
         CursorChange { consumer, bucket, index, remove: false }

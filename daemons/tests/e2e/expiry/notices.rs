@@ -73,6 +73,13 @@ async fn online_members_learn_of_expired_messages_also_after_a_crash() -> anyhow
     }
     assert_eq!(api.post_ok("/conversation/sync", &json!({"uid": "eve", "msg_count": 1})).await?, json!([]));
 
+    // The number alone does not keep a command from the hook.
+    let mut lookalike = message("team", "wk.reaction.expiry.1", 0);
+    lookalike["header"] = json!({"no_persist": 1, "sync_once": 1});
+    api.post_ok("/message/send", &lookalike).await?;
+    let is_checked = async || Ok(moderator.request_count("wk.reaction.expiry.1") > 0);
+    Poller::DEFAULT.until_true("the request to the hook", is_checked).await?;
+
     // The message expires while the api hangs. The next api may repeat the last commands.
     send(&api, "team", "unnoticed", 1).await?;
     let deleted_ms = unix_ms() + 1_500;

@@ -14,10 +14,11 @@ use wk_link::item::{Body as _, ChannelSend, Deliver, Device, HookDecision, HookR
 use wk_link::record::encode_with_original_hash;
 use wk_link::sender::Ticket;
 use wk_telemetry::LogRateLimiter;
-use wk_types::channel::external_id;
+use wk_types::channel::{SYSTEM_UID, external_id};
 use wk_types::hash::hash_payload;
 use wk_types::limits::PAYLOAD_BYTES_MAX;
 use wk_types::{ChannelType, ConnId, Incarnation, Reason};
+use wk_wire::Flags;
 
 use super::counters::Counts;
 use super::handler::{Output, Rules};
@@ -259,6 +260,8 @@ impl Hooks {
         // A hook that refused this command would keep expired texts on the screens.
         let is_expiry_command = incoming.from_api
             && incoming.no_persist()
+            && Flags::from_byte(incoming.flags).sync_once()
+            && send.message.from_uid == SYSTEM_UID
             && send.message.client_msg_no.starts_with(Deliver::EXPIRY_COMMAND_PREFIX);
         let progress = if is_expiry_command { HookProgress::Allowed } else { HookProgress::Next(Hook::Backend) };
         let payload_hash = hash_payload(send.message.payload);

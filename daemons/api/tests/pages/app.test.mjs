@@ -395,9 +395,12 @@ async function checkExpiry(t, host, n) {
   const wasCounted = listItem(list, 'chats', 'secret (2)').waitFor();
   await goOnline([sender]);
   await wasCounted;
+  const requests = [];
+  list.on('request', (request) => requests.push(request.url()));
   await waitForTexts(sender, '#messages li div', [`${from}: kept`]);
   await waitForTexts(sender, '#chats li', [`${to}: kept`]);
-  await waitForTexts(list, '#chats li', [`${from}: kept (1)`]);
+  await waitForTexts(list, '#chats li', [`${from}:  (1)`]);
+  assert.deepEqual(requests, []);
 
   await waitForTexts(offlineList, '#chats li', [`${from}: secret (2)`]);
   await listItem(offlineChat, 'messages', 'secret').waitFor();

@@ -459,8 +459,8 @@ fn read_position_command(uid: &str, row: &Conversation) -> Option<pb::Command> {
     ))
 }
 
-/// Lets changes of positions move those of a tombstone, instead of replacing it. The old server may still list the
-/// conversations of a removed member.
+/// Reduces the changes that would replace a tombstone to an acknowledgement of commands. The old server may still list
+/// the conversations of a removed member.
 fn keep_tombstones(commands: &mut [pb::Command], local: &[pb::Conversation]) {
     let tombstones = local.iter().filter(|row| row.membership() == Membership::Left);
     let channels: HashSet<_> =
@@ -470,6 +470,8 @@ fn keep_tombstones(commands: &mut [pb::Command], local: &[pb::Conversation]) {
             && change.channel.as_ref().is_some_and(|channel| channels.contains(&(channel.r#type, &channel.id)))
         {
             change.set_kinds(Kinds::Unspecified);
+            change.set_merge_mode(MergeMode::AckCommands);
+            change.acked_commands = Some(pb::SeqRange { first: 1, last: change.commands() });
         }
     }
 }

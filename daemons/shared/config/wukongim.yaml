@@ -112,7 +112,7 @@ webhook:
   #     channelTypes: [1, 2]      # default: all
   #     secret: whsec_...         # signs each request; give a list of two while you change it
   #     batch: false              # true: msg.offline is an array
-  #     mutedUids: false          # true: msg.offline has muted_uids
+  #     mutedUids: false          # true: msg.offline has muted_uids and hidden_uids
   #     concurrency: 100          # default: as above
   #     keepFor: 7d               # how long messages wait for this backend
   # replayFor: 1h                 # how far back messages can be sent again

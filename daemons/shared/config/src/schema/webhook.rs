@@ -28,7 +28,7 @@ section! {
         focus_events: Vec<String> = Vec::new(), "focusEvents" => restart(API | USER | PUSH);
         /// True: the endpoint `default` gets `msg.offline` as an array.
         batch: bool = false, "batch" => restart(API);
-        /// True: `msg.offline` for the endpoint `default` has `muted_uids`, the receivers who have muted the chat.
+        /// True: `msg.offline` for the endpoint `default` has `muted_uids` and `hidden_uids`, who need no push.
         muted_uids: bool = false, "mutedUids" => restart(API);
         /// Maximum number of requests in flight to an endpoint, for each event.
         concurrency: u32 = 100, "concurrency", 1..=4_096 => restart(API);
@@ -61,7 +61,7 @@ section! {
         secret: Vec<Secret> = Vec::new(), "secret" => restart(API | USER | PUSH);
         /// True: `msg.offline` is sent as an array.
         batch: bool = false, "batch" => restart(API | USER | PUSH);
-        /// True: `msg.offline` has `muted_uids`, the receivers who have muted the chat.
+        /// True: `msg.offline` has `muted_uids` and `hidden_uids`, who need no push.
         muted_uids: bool = false, "mutedUids" => restart(API);
         /// Maximum number of requests in flight to this endpoint, for each event; not set: `webhook.concurrency`.
         concurrency: Option<u32> = None, "concurrency", 1..=4_096 => restart(API);

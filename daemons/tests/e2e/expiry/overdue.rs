@@ -80,7 +80,7 @@ async fn failover_serves_no_overdue_message() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let delay_file = dir.path().join("write-delay-ms");
     let env = [(WRITE_DELAY_ENV, &*delay_file.to_string_lossy())];
-    let [mut first, second, third] = start_three_nodes_with_env(ENFORCE, [&[], &env, &env]).await?;
+    let [mut first, second, mut third] = start_three_nodes_with_env(ENFORCE, [&[], &env, &env]).await?;
     let api = second.api().await?;
     let groups: Vec<String> = (0..8).map(|number| format!("group{number}")).collect();
     let mut groups_of_first = Vec::new();
@@ -104,18 +104,36 @@ async fn failover_serves_no_overdue_message() -> anyhow::Result<()> {
     third.signal_all(Signal::SIGCONT)?;
 
     // For each group, one of the two nodes is a follower.
-    let check_first_history = async |node: &Node, group: &str| {
-        let history = Poller::DEFAULT.retry(async || node.api().await?.history("ben", group, 2).await).await?;
-        if texts(&history) != ["lasting"] {
-            ensure!(late_reads(&second).await? + late_reads(&third).await? > 0, "{group} has {:?}", texts(&history));
-        }
-        anyhow::Ok(())
-    };
-    let reads = groups_of_first.iter().flat_map(|group| [&second, &third].map(|node| check_first_history(node, group)));
-    try_join_all(reads).await?;
+    check_first_histories(&[&second, &third], &groups_of_first).await?;
     std::fs::remove_file(&delay_file)?;
     for group in &groups {
         wait_history(&third.api().await?, group, &["lasting"]).await?;
     }
+
+    // The second node keeps its terms while it has no quorum.
+    for group in &groups {
+        Poller::DEFAULT.retry(async || send(&api, group, "later", 2).await).await?;
+    }
+    third.kill_all().await?;
+    std::fs::write(&delay_file, "200")?;
+    outlast(5).await?;
+    let groups: Vec<&String> = groups.iter().collect();
+    let survivors = [&second];
+    // The reads are already waiting when the quorum returns.
+    tokio::try_join!(third.restart(), check_first_histories(&survivors, &groups))?;
+    Ok(())
+}
+
+/// The first history that each node serves has no overdue message, unless a late read was counted.
+async fn check_first_histories(nodes: &[&Node], groups: &[&String]) -> anyhow::Result<()> {
+    let check = async |node: &Node, group: &str| {
+        let history = Poller::DEFAULT.retry(async || node.api().await?.history("ben", group, 2).await).await?;
+        if texts(&history) != ["lasting"] {
+            let late_counts = try_join_all(nodes.iter().map(|node| late_reads(node))).await?;
+            ensure!(late_counts.iter().any(|count| *count > 0), "{group} has {:?}", texts(&history));
+        }
+        anyhow::Ok(())
+    };
+    try_join_all(groups.iter().flat_map(|group| nodes.iter().map(|node| check(node, group)))).await?;
     Ok(())
 }

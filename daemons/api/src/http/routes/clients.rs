@@ -234,6 +234,8 @@ pub(super) async fn sync_conversations(
     Utf8Body(body): Utf8Body,
 ) -> HandlerResult {
     let params: ConversationSync = parse_body(&body).await?;
+    // The request may wait for a permit, and its body can have megabytes.
+    drop(body);
     let names = &params.last_msg_seqs;
     if names.len() > CLIENT_SYNC_NAMES_MAX && names.split('|').nth(CLIENT_SYNC_NAMES_MAX).is_some() {
         return Err(ApiError::TooLarge);

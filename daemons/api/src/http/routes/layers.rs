@@ -37,7 +37,7 @@ const CONTENT_EPOCH: HeaderName = HeaderName::from_static("x-wk-content-epoch");
 #[derive(Debug, Clone)]
 pub struct RequestLimits {
     in_flight: Arc<Semaphore>,
-    /// Separate permits for syncs, so that messages are not refused while a wave of syncs waits.
+    /// Separate permits for syncs, histories and unread counts, so that messages are not refused while these wait.
     syncs_in_flight: Arc<Semaphore>,
     /// Time that a request waits for a permit.
     permit_timeout: Duration,
@@ -65,7 +65,7 @@ impl RequestLimits {
 
     /// Acquires a permit for a request. `None`: no permit became free in time.
     async fn acquire(&self, path: &str) -> Option<SemaphorePermit<'_>> {
-        let is_sync = path.starts_with("/conversation/") || path == "/message/sync";
+        let is_sync = path.starts_with("/conversation") || matches!(path, "/message/sync" | "/channel/messagesync");
         let permits = if is_sync { &self.syncs_in_flight } else { &self.in_flight };
         match permits.try_acquire() {
             Err(_) if !self.permit_timeout.is_zero() => {

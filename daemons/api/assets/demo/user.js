@@ -140,7 +140,8 @@ export class User {
     this.#settings.reload();
     this.#flushOutbox();
     // Commands are not repeated, so look for messages that have expired meanwhile.
-    for (const [key, { hasExpiring }] of Object.entries(this.conversations)) if (hasExpiring) await this.#reload(key);
+    const expiring = Object.keys(this.conversations).filter((key) => this.conversations[key].hasExpiring);
+    await Promise.allSettled(expiring.map((key) => this.#reload(key)));
     await this.#syncChats();
     this.#reload(this.open);
   }
@@ -225,11 +226,11 @@ export class User {
   }
 
   /** Reads one page, with its reactions, and removes the messages that it lacks. Returns its last sequence. */
-  async #readHistory(key, from) {
+  async #readHistory(key, from, retries = 2) {
     const conversation = this.conversations[key], { seqs } = conversation, notices = this.#reactionNotices;
     const { messages } = await this.#backend.history(this.who, key, from);
     // A command may have brought newer totals.
-    if (notices !== this.#reactionNotices) return this.#readHistory(key, from);
+    if (retries && notices !== this.#reactionNotices) return this.#readHistory(key, from, retries - 1);
     for (const message of messages) { conversation.add(fromHistory(message)); conversation.reactions.set(message); }
     const last = messages.at(-1)?.message_seq ?? Math.max(from, ...seqs);
     this.#remove(key, seqs.filter((seq) => seq >= from && seq <= last && !messages.some((message) => message.message_seq === seq)));

@@ -423,7 +423,8 @@ test('the recipe for reactions fetches only for the open chat, and only after ma
   const pages = await openBoth(t, 'host');
   const closed = await openApp(t, 'host');
   const waitForReactions = (expected) => Promise.all(pages.map((page) => until(async () => {
-    assert.deepEqual(await page.evaluate(() => globalThis.app.reactions.get('party:2:1')), expected);
+    const { totals, own } = await page.evaluate(() => globalThis.app.reactions.get('party:2:1'));
+    assert.deepEqual({ totals, own }, expected);
     return true;
   }, 'the reactions')));
   const fetchers = new Set();

@@ -35,7 +35,7 @@ const IMPORTING: &str = "频道正在导入历史消息，暂时不能发送！ 
  `wkctl import` shows the progress, `wkctl import --stop` opens it";
 
 /// Flag of a message that is not stored.
-const NO_PERSIST: u8 = 1;
+pub(crate) const NO_PERSIST: u8 = 1;
 /// Flag of a command message.
 pub const SYNC_ONCE: u8 = 4;
 

@@ -12,10 +12,7 @@ use wk_types::channel::{CMD_SUFFIX, ONLINE_CMD_CHANNEL, Recipients, external_id,
 use wk_types::{ChannelKey, ChannelType, ConnId, SYSTEM_UID};
 
 use crate::node::{Node, NodeError};
-use crate::sending::{SYNC_ONCE, new_client_msg_no};
-
-/// Flag of a message that is not stored.
-const NO_PERSIST: u8 = 1;
+use crate::sending::{NO_PERSIST, SYNC_ONCE, new_client_msg_no};
 
 /// The data that have changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

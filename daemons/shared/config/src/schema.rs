@@ -320,7 +320,7 @@ section! {
         /// No effect: there is no periodic save of conversations whose size it could limit. It is accepted so that
         /// files of the original load.
         sync_once: u32 = 100, "syncOnce", 1..=100_000 => restart(ALL);
-        /// Maximum number of conversations considered for each user.
+        /// Number of conversations after which a list is cut. Pinned ones are never cut.
         user_max_count: u32 = 1000, "userMaxCount", 1..=100_000 => restart(ALL);
         /// True: a sync with `version` returns every change of state, and only messages with `red_dot` are unread.
         /// Recommended for apps.

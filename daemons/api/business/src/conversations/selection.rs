@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn pinned_chats_displace_no_other() {
+    fn old_pinned_chat_displaces_no_other() {
         let all = [group_entry("new", 1, 0), group_entry("old", 1, 0), group_entry("pinned", 1, 7)];
         let mut entries = all.to_vec();
         assert!(!truncate_unpinned(&mut entries, 2, |entry| entry.conversation.as_ref()));

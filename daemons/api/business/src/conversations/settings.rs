@@ -46,7 +46,7 @@ impl<'a> SettingsChange<'a> {
         Err(ApiError::bad_request(problem))
     }
 
-    /// Anybody may remove settings. A denied member still gets pushes, and so may mute them.
+    /// Anybody may remove settings. A denied member may mute, because `msg.offline` still names that member.
     pub fn required_standing(&self) -> Standing {
         match (self.0.muted_until.unwrap_or(0), self.0.pinned_at.unwrap_or(0)) {
             (0, 0) => Standing::Anybody,

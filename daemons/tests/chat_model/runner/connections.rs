@@ -125,8 +125,8 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// Reads all messages, notices and settings that are due, and then up to a PONG, which reveals those that should not have
-    /// come. If a kill has closed the connection, the device is offline afterwards.
+    /// Reads all messages, notices and settings that are due, and then up to a PONG, which reveals those that should
+    /// not have come. If a kill has closed the connection, the device is offline afterwards.
     pub(super) async fn receive(&mut self, user: User, level: Level) -> anyhow::Result<()> {
         let Some(mut connection) = self.connections.remove(&(user, level)) else { return Ok(()) };
         let mut has_pinged = false;

@@ -1,6 +1,6 @@
 //! Benchmark of what apps request when they are opened: login, conversations, commands, history. It measures the CPU
-//! time of all processes of the server for one request. With `--original` or `--against`, the original server or another
-//! build gets the same requests in turns.
+//! time of all processes of the server for one request. With `--original` or `--against`, the original server or
+//! another build gets the same requests in turns.
 
 use std::collections::BTreeMap;
 use std::path::Path;

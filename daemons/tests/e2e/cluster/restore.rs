@@ -222,7 +222,8 @@ async fn restored_node_under_systemd_alerts_while_it_waits() -> anyhow::Result<(
     let joining = format!("  {TOKEN_CONFIG}\n  seed: 1001@127.0.0.1:{}\n", ports[2]);
     let _emptied = Node::spawn(&node_options(1002, ports[1], &joining))?;
     restored.wait_notification(InstanceName { daemon: Daemon::Cluster, slot: 0 }, "STATUS=ready").await?;
-    let is_ready = async || Ok(manager.get("/readyz").await?.0 == 200);
+    // The api closes its connections when it leaves standby.
+    let is_ready = async || Ok(manager.get("/readyz").await.is_ok_and(|(status, _)| status == 200));
     POLL.until_true("the end of the wait", is_ready).await.with_context(|| restored.log_tail())?;
     ensure!(restored.api()?.history("ann", "g", 2).await?.len() == 1);
     Ok(())

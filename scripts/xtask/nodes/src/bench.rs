@@ -25,9 +25,9 @@ mod procfs;
 mod reactions;
 mod reexec;
 mod replacement;
-mod report;
 mod scrub;
 mod search;
+mod series;
 mod settle;
 mod soak;
 mod startup;
@@ -41,7 +41,7 @@ use serde_json::Value;
 use xtask::build::{Profile, bin_dir, build_programs, target_dir};
 use xtask::workspace::root;
 
-use report::Series;
+use series::Series;
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Options {

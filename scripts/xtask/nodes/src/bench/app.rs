@@ -21,7 +21,7 @@ use super::node::BenchNode;
 use super::nodes::join_addresses;
 use super::original::OriginalServer;
 use super::procfs::Pids;
-use super::report::{Series, round};
+use super::series::{Series, round};
 use super::startup::sleep;
 
 const MARKS_IN_FLIGHT: &str = "200";

@@ -18,7 +18,7 @@ use super::idle::IdleClients;
 use super::node::BenchNode;
 use super::original::OriginalServer;
 use super::procfs::{Pids, total_cpu_ns};
-use super::report::{Series, as_f64, round};
+use super::series::{Series, as_f64, round};
 use super::startup::sleep;
 
 /// Number of groups of each measured user.

@@ -10,7 +10,7 @@ use xtask::steps::spinner;
 use super::Bench;
 use super::http::HttpClient;
 use super::procfs::total_cpu_ns;
-use super::report::{as_f64, round};
+use super::series::{as_f64, round};
 use super::settle::wait_until_idle;
 
 const USERS: usize = 100;

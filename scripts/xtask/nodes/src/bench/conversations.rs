@@ -8,7 +8,7 @@ use xtask::steps::spinner;
 use super::Bench;
 use super::node::BenchNode;
 use super::procfs::total_cpu_ns;
-use super::report::{as_f64, round};
+use super::series::{as_f64, round};
 
 /// Numbers of conversations. The response contains the newest 1,000 (`conversation.userMaxCount`).
 const CONVERSATION_COUNTS: [usize; 3] = [200, 1_000, 10_000];

@@ -15,7 +15,7 @@ use super::Bench;
 use super::http::HttpClient;
 use super::node::BenchNode;
 use super::procfs::user_memory;
-use super::report::{as_f64, round};
+use super::series::{as_f64, round};
 use super::settle::wait_until_idle;
 use super::startup::sleep;
 

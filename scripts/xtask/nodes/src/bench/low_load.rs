@@ -16,7 +16,7 @@ use super::Bench;
 use super::messages::Workload;
 use super::node::BenchNode;
 use super::procfs::total_cpu_ns;
-use super::report::{Series, round};
+use super::series::{Series, round};
 use super::startup::sleep;
 
 /// Cases of the benchmark, and the fields whose ratio between two builds is shown.

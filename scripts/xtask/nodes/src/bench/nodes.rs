@@ -19,7 +19,7 @@ use super::cluster::{
 };
 use super::http::HttpClient;
 use super::procfs::{total_cpu_ns, user_memory};
-use super::report::{Series, as_f64, round};
+use super::series::{Series, as_f64, round};
 use super::startup::sleep;
 
 /// Users of the loads `messages` and `deliveries`, for each node.

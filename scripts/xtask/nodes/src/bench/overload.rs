@@ -16,7 +16,7 @@ use super::cluster::{BenchCluster, ClusterNode, ClusterSize, DEFAULT_SHARDS, che
 use super::messages::Workload;
 use super::node::BenchNode;
 use super::nodes::measure_load;
-use super::report::{Series, as_f64, round};
+use super::series::{Series, as_f64, round};
 
 const CONNECTIONS: usize = 4_000;
 /// Users who send one message a second, beside the others.

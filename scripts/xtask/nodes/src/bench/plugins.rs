@@ -14,7 +14,7 @@ use xtask::workspace::root;
 use super::Bench;
 use super::messages::Workload;
 use super::node::BenchNode;
-use super::report::Series;
+use super::series::Series;
 
 /// Plugins of `daemons/shared/testkit/plugins`, built with the original's kit. Each run uses the first ones.
 const PLUGINS: [&str; 3] = ["filter", "archive", "pages"];

@@ -15,7 +15,7 @@ use super::Bench;
 use super::cluster::interrupt_flag;
 use super::overload::check_gnuplot;
 use super::procfs::descriptor_count;
-use super::report::round;
+use super::series::round;
 use load::{PoolLoad, SENDERS, Sample};
 use quota::WorkerQuota;
 

@@ -16,7 +16,7 @@ use super::Bench;
 use super::http::HttpClient;
 use super::node::BenchNode;
 use super::procfs::total_cpu_ns;
-use super::report::{as_f64, round};
+use super::series::{as_f64, round};
 use super::settle::wait_until_idle;
 use super::startup::sleep;
 

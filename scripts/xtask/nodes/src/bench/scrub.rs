@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::Bench;
 use super::messages::Workload;
 use super::node::BenchNode;
-use super::report::round;
+use super::series::round;
 
 /// Default of `storage.scrubRate`. `wkctl verify` runs the same scrub as the background, but at a known time.
 const SCRUB_RATE: &str = "8MB";

@@ -13,7 +13,7 @@ use super::http::HttpClient;
 use super::messages::Workload;
 use super::node::BenchNode;
 use super::procfs::total_cpu_ns;
-use super::report::{as_f64, round};
+use super::series::{as_f64, round};
 use super::settle::wait_until_idle;
 
 const CHATS: u64 = 200;

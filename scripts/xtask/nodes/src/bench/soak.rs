@@ -18,7 +18,7 @@ use super::Bench;
 use super::app::{Endpoints, app_config};
 use super::cluster::{BenchCluster, ClusterNode, ClusterSize, DEFAULT_SHARDS, interrupt_flag};
 use super::procfs::{Pids, descriptor_count, user_memory};
-use super::report::{Series, as_f64, round};
+use super::series::{Series, as_f64, round};
 use super::startup::sleep;
 
 pub(super) const NODES: u8 = 3;

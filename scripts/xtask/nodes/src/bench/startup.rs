@@ -12,7 +12,7 @@ use super::Bench;
 use super::messages::{STARTUP_MESSAGES, Workload};
 use super::node::BenchNode;
 use super::procfs::{memory_bytes, total_cpu_ns};
-use super::report::{as_f64, round};
+use super::series::{as_f64, round};
 
 /// Slot groups of the benchmark `groups`.
 const SLOT_GROUPS: u16 = 1024;

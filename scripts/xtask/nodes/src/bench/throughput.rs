@@ -11,7 +11,7 @@ use super::http::HttpClient;
 use super::messages::Workload;
 use super::original::OriginalServer;
 use super::procfs::Pids;
-use super::report::Series;
+use super::series::Series;
 
 /// Members of each group of [`Destination::Group`].
 const GROUP_MEMBERS: usize = 100;

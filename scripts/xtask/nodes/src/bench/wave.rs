@@ -16,7 +16,7 @@ use super::Bench;
 use super::node::BenchNode;
 use super::original::OriginalServer;
 use super::procfs::Pids;
-use super::report::{Series, round};
+use super::series::{Series, round};
 use super::settle::wait_until_idle;
 use super::startup::sleep;
 use quota::{Limit, Quota};

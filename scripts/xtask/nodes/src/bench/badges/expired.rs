@@ -13,7 +13,7 @@ use crate::bench::Bench;
 use crate::bench::http::{HttpClient, READY_POLLER};
 use crate::bench::node::BenchNode;
 use crate::bench::procfs::total_cpu_ns;
-use crate::bench::report::{as_f64, median, round};
+use crate::bench::series::{as_f64, median, round};
 use crate::bench::startup::sleep;
 
 const CONFIG: &str = "conversation: {exact: true}\nretention: {enforceExpire: true}\n";

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::PoolBench;
 use super::quota::{WorkerQuota, WorkerTimes};
 use crate::bench::node::BenchNode;
-use crate::bench::report::{as_f64, round};
+use crate::bench::series::{as_f64, round};
 use crate::bench::startup::sleep;
 
 /// Users who send, in the load for one worker.

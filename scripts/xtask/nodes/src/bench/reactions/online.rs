@@ -14,7 +14,7 @@ use super::{CLIENT_PORT_CONFIG, TOKEN, log_in_to_client_port};
 use crate::bench::Bench;
 use crate::bench::node::BenchNode;
 use crate::bench::procfs::total_cpu_ns;
-use crate::bench::report::{as_f64, round};
+use crate::bench::series::{as_f64, round};
 
 const MEMBERS: usize = 300;
 const GROUPS: usize = 25;

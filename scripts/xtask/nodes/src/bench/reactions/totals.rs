@@ -14,7 +14,7 @@ use crate::bench::Bench;
 use crate::bench::http::HttpClient;
 use crate::bench::node::BenchNode;
 use crate::bench::procfs::total_cpu_ns;
-use crate::bench::report::{as_f64, round};
+use crate::bench::series::{as_f64, round};
 use crate::bench::settle::wait_until_idle;
 
 const REACTIONS: usize = 5_000;

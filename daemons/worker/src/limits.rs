@@ -134,9 +134,6 @@ pub const RECEIVERS_PER_DELIVER: usize = 1000;
 pub const RECEIVER_TAG_UIDS_MAX: ScaledLimit = ScaledLimit::new(4_000_000);
 /// Bytes of uids in one response about tags.
 pub const TAGS_RESPONSE_BYTES_MAX: usize = 2 << 20;
-/// Maximum length of a list that one change clears together with its conversations. The api removes the users of longer
-/// lists by name.
-pub const CLEARED_MEMBERS_MAX: u32 = 4_000;
 /// Members read with one scan of a list.
 pub const SCAN_PAGE_MEMBERS: u32 = 10_000;
 /// Receivers of one channel's messages that push workers have not settled. Above it, further messages of this channel

@@ -103,11 +103,6 @@ impl Peers {
         }
     }
 
-    /// UNTIL 0.7: true if the sender of an item has version 0.5, which reads a refusal only from a SENDACK.
-    pub fn needs_sendack(&self, settle_token: SettleToken) -> bool {
-        self.peers.get(&settle_token.peer().0).is_some_and(|peer| !peer.reads_refusals())
-    }
-
     /// Address of the process that sent an item. `None`: it is gone.
     pub fn sender_addr(&self, settle_token: SettleToken) -> Option<ProcessAddr> {
         self.peers.get(&settle_token.peer().0).map(Peer::addr)

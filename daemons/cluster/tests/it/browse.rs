@@ -275,7 +275,6 @@ async fn list_channels(client: &mut Client, mut request: pb::ChannelsRequest) ->
         let ReplyResult::Channels(reply) = client.call_with_retry(Op::Channels(request.clone())).await else {
             unreachable!("no answer")
         };
-        assert_eq!(reply.sorted, request.last_bucket.is_some());
         channels.extend(reply.channels.into_iter().map(|channel| channel.id));
         request.after = reply.next;
         if request.after.is_empty() {

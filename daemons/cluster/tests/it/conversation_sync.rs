@@ -382,7 +382,7 @@ fn row_without_a_chat_expires_after_its_mute() {
     assert_eq!(expired(NOW_MS + 60_000).len(), 1);
 }
 
-/// A node that lacks the channels finds the same entries. Nodes of 0.5 give it no messages.
+/// A node that lacks the channels finds the same entries. A full reply gives it no messages.
 fn assert_remote_sync_agrees(db: &DataDb, cache: &ActivityCache, request: &pb::ConversationSyncRequest) {
     let mut entries = sync_conversations(db, cache, request, u32::MAX).expect("rows are read").entries;
     let candidates = SyncCandidates::find(db, request, u32::MAX).expect("rows are read");

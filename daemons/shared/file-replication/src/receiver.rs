@@ -149,10 +149,9 @@ impl FileReceiver {
         let lock = wk_protected_files::Lock::acquire(&path)?;
         lock.remove_checksum()?;
         commit_or_remove(&path, replacement)?;
-        match (content, lock.inspect()?.into_content()) {
-            (Some(content), Ok(Some(_))) => lock.accept(&content),
-            // UNTIL 0.7: a serving node of 0.5 also sends damaged files. Without a checksum they are still reported.
-            _ => Ok(()),
+        match content {
+            Some(content) => lock.accept(&content),
+            None => Ok(()),
         }
     }
 

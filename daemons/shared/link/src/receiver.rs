@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::io;
 use std::mem::take;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -82,8 +81,6 @@ struct PeerInner {
     incarnation: Incarnation,
     inbox: Mutex<Inbox>,
     wake: Notify,
-    /// UNTIL 0.7: false for a sender of 0.5. A reexec changes it.
-    reads_refusals: AtomicBool,
     /// Ends the current stream when a new one begins.
     stream_cancel: Mutex<CancellationToken>,
 }
@@ -108,18 +105,7 @@ impl Peer {
         let inbox = Mutex::default();
         let wake = Notify::new();
         let stream_cancel = Mutex::default();
-        Self {
-            inner: Arc::new(PeerInner {
-                node,
-                name,
-                display_name,
-                incarnation,
-                inbox,
-                wake,
-                reads_refusals: false.into(),
-                stream_cancel,
-            }),
-        }
+        Self { inner: Arc::new(PeerInner { node, name, display_name, incarnation, inbox, wake, stream_cancel }) }
     }
 
     /// Instance name on its node, such as `gateway@0`.
@@ -180,11 +166,6 @@ impl Peer {
         if self.inner.inbox.lock().refuse(position, refusal) {
             self.inner.wake.notify_one();
         }
-    }
-
-    /// UNTIL 0.7: false if the sender would ignore a refusal, and so needs a SENDACK.
-    pub fn reads_refusals(&self) -> bool {
-        self.inner.reads_refusals.load(Ordering::Relaxed)
     }
 
     /// Number of items that are received and not settled.
@@ -368,7 +349,6 @@ impl LinkServer {
         if let Some(replaced) = &replaced {
             replaced.inner.stream_cancel.lock().cancel();
         }
-        peer.inner.reads_refusals.store(hello.reads_refusals, Ordering::Relaxed);
         peer.inner.inbox.lock().on_hello(hello.first_position);
         Ok(AcceptedStream { peer, stream_cancel, is_first_stream, replaced })
     }

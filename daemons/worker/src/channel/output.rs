@@ -54,16 +54,6 @@ impl Links {
         self.encoder.encode(item)
     }
 
-    fn push_sendack(&mut self, conn: ConnId, ack: &item::Sendack, code: pb::Code, settle_token: SettleToken) {
-        let token = LinkToken::Response(settle_token).to_raw();
-        if !conn.is_none() {
-            self.gateways.push_to_conn(conn, sendack_item(self.encoder.encode(ack)), token);
-        } else if let Some(api) = self.peers.sender_addr(settle_token) {
-            let body = self.encoder.encode(&item::ApiSendack { ack: *ack, code });
-            self.apis.push_to(api, sendack_item(body), token);
-        }
-    }
-
     fn hook_links(&mut self, hook: Hook) -> &LinkSet {
         match hook {
             Hook::Backend => &self.apis,
@@ -96,19 +86,18 @@ impl Output for Links {
 
     fn send_sendack(&mut self, conn: ConnId, ack: &item::Sendack, settle_token: SettleToken) {
         trace::record_response(Step::Decided, ack.message_id, ack.reason);
-        self.push_sendack(conn, ack, pb::Code::Unspecified, settle_token);
+        let token = LinkToken::Response(settle_token).to_raw();
+        if !conn.is_none() {
+            self.gateways.push_to_conn(conn, sendack_item(self.encoder.encode(ack)), token);
+        } else if let Some(api) = self.peers.sender_addr(settle_token) {
+            let body = self.encoder.encode(&item::ApiSendack { ack: *ack, code: pb::Code::Unspecified });
+            self.apis.push_to(api, sendack_item(body), token);
+        }
     }
 
-    fn refuse(&mut self, conn: ConnId, message_id: MessageId, refusal: SendRefusal, settle_token: SettleToken) {
+    fn refuse(&mut self, _conn: ConnId, message_id: MessageId, refusal: SendRefusal, settle_token: SettleToken) {
         trace::record_response(Step::Decided, message_id, refusal.reason);
-        let needs_sendack = self.peers.needs_sendack(settle_token);
-        if needs_sendack {
-            self.push_sendack(conn, &refusal.to_sendack(message_id), refusal.code, settle_token);
-        }
-        // UNTIL 0.7: an api of 0.5 must have the SENDACK before its item is settled.
-        if !(needs_sendack && conn.is_none()) {
-            self.peers.refuse(settle_token, refusal);
-        }
+        self.peers.refuse(settle_token, refusal);
     }
 
     fn send_deliver(

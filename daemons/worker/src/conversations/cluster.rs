@@ -13,7 +13,7 @@ use wk_types::channel::CMD_SUFFIX;
 use super::list_change::{ListChange, Listing, Transitions};
 use crate::changes::propose_with_retry;
 use crate::cluster_client::ClusterClient;
-use crate::limits::{CLEARED_MEMBERS_MAX, LOOKUP_QUERIES_MAX, PROPOSE_COMMANDS_MAX, SCAN_PAGE_MEMBERS};
+use crate::limits::{LOOKUP_QUERIES_MAX, PROPOSE_COMMANDS_MAX, SCAN_PAGE_MEMBERS};
 
 /// The present members of a channel, and the changes that led to them since a message was stored.
 #[derive(Debug, Default, PartialEq)]
@@ -46,31 +46,24 @@ pub async fn read_member_history(
     }
 }
 
-/// Reads what a change will do. Call it under the lock of the bucket. Also returns whether the result has all users of
-/// the cleared lists.
+/// Reads what a change will do. Call it under the lock of the bucket.
 pub async fn read_transitions<'a>(
     cluster: &impl ClusterClient,
     change: &ListChange<'a>,
-) -> Result<(Transitions<'a>, bool), CallError> {
+) -> Result<Transitions<'a>, CallError> {
     let mut uids: BTreeSet<String> = change.named_uids().cloned().collect();
-    let mut is_complete = true;
     for list in [pb::List::Subscribers, pb::List::Deny] {
         if !change.clears(list) {
             continue;
         }
-        let list = Some(pb::ListKey { list: list.into(), channel: Some(change.channel.clone()) });
-        let page = cluster.scan(pb::ScanRequest { list, limit: CLEARED_MEMBERS_MAX, ..Default::default() }).await?;
-        if page.more {
-            // UNTIL 0.7: an api of 0.5 clears a long list, and adds its users again in later requests.
-            is_complete = false;
-        } else {
-            uids.extend(page.members.into_iter().map(|member| member.uid));
-        }
+        // The api clears only short lists. It removes the users of longer ones by name.
+        let list = pb::ListKey { list: list.into(), channel: Some(change.channel.clone()) };
+        uids.extend(read_members(cluster, list).await?);
     }
     let uids = Vec::from_iter(uids);
     let listings = read_listings(cluster, change.channel, &uids).await?;
     let last_seqs = read_last_seqs(cluster, std::slice::from_ref(change.channel)).await?.pop().unwrap_or_default();
-    Ok((change.apply(uids.into_iter().zip(listings), last_seqs), is_complete))
+    Ok(change.apply(uids.into_iter().zip(listings), last_seqs))
 }
 
 async fn read_listings(

@@ -219,10 +219,8 @@ impl<C: ClusterClient> PendingUpdates<C> {
         change: &ListChange<'_>,
         level: u32,
     ) -> Result<(Vec<pb::AddPendingUpdate>, MemberChange), Status> {
-        let (transitions, is_complete) =
-            read_transitions(&self.0.cluster, change).await.map_err(|err| to_status(&err))?;
+        let transitions = read_transitions(&self.0.cluster, change).await.map_err(|err| to_status(&err))?;
         let member_change = match transitions.member_change() {
-            _ if !is_complete => MemberChange::Unknown,
             Some(change) => MemberChange::Known(change),
             None => MemberChange::Unchanged,
         };

@@ -7,15 +7,15 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::oneshot;
 use wk_link::routes::BucketSet;
-use wk_link::sender::{LostItem, PoisonedItem};
+use wk_link::sender::PoisonedItem;
 use wk_link::{Delivery, Kind, RefusedItem};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::worker::v1::{LoginsReply, LoginsRequest, OnlineConn};
 use wk_rpc::{ClusterDataClient, Table};
-use wk_types::{Bucket, ConnId, DeviceFlag, InstanceName, Reason};
+use wk_types::{Bucket, ConnId, DeviceFlag, InstanceName};
 
 use super::counters::update_metrics;
-use super::forward::{forwarded_reason, return_refusal};
+use super::forward::return_refusal;
 use super::handler::UserWorker;
 use super::kick;
 use super::online_file::FileWrite;
@@ -123,17 +123,6 @@ impl PoolHandler for UserPool {
 
     fn on_refused(&mut self, item: &RefusedItem) {
         return_refusal(&item.body, item.token, item.refusal, &mut self.links);
-    }
-
-    /// UNTIL 0.7: a channel worker of 0.5 does not accept [`Kind::RefusedSend`]. An expired SEND then gets no response,
-    /// because it may be a replay.
-    fn on_lost(&mut self, lost_items: Vec<LostItem>) {
-        for item in lost_items {
-            if forwarded_reason(item.kind, &item.body).is_some_and(|reason| reason != Reason::SYSTEM_ERROR) {
-                self.worker.refuse_forwarded(item.kind, &item.body, item.token, &mut self.links);
-            }
-            self.on_settled(&[item.token]);
-        }
     }
 
     fn on_poisoned(&mut self, item: &PoisonedItem) {

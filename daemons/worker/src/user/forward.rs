@@ -175,7 +175,7 @@ pub fn return_refusal(body: &[u8], token: u64, refusal: SendRefusal, output: &mu
 }
 
 /// Reason of an [`item::RefusedSend`]; `None` for other items.
-pub(super) fn forwarded_reason(kind: Kind, body: &[u8]) -> Option<Reason> {
+fn forwarded_reason(kind: Kind, body: &[u8]) -> Option<Reason> {
     if kind != Kind::RefusedSend {
         return None;
     }

@@ -167,10 +167,7 @@ impl Output for Links {
         self.channel_workers.forward(bucket, Kind::RefusedSend, body, attempt, settle_token.to_raw());
     }
 
-    fn refuse(&mut self, conn: ConnId, message_id: MessageId, refusal: SendRefusal, settle_token: SettleToken) {
-        if self.peers.needs_sendack(settle_token) {
-            self.send_to_gateway(conn, Kind::Sendack, &refusal.to_sendack(message_id), None);
-        }
+    fn refuse(&mut self, _conn: ConnId, _message_id: MessageId, refusal: SendRefusal, settle_token: SettleToken) {
         self.peers.refuse(settle_token, refusal);
     }
 

@@ -13,7 +13,7 @@ use wk_link::outbox::Window;
 use wk_link::sender::Ticket;
 use wk_link::{
     Delivery, Handler, Kind, LinkHooks, LinkServer, LinkSet, LinkSetConfig, Outgoing, Peer, PeerEvent, Preamble,
-    RetainUntil,
+    RefusedItem, RetainUntil,
 };
 use wk_os::clock::monotonic_ms;
 use wk_rpc::NodeTableWatch;
@@ -51,6 +51,21 @@ pub(crate) struct State {
     tickets: BTreeMap<i64, Ticket>,
 }
 
+impl State {
+    /// The first answer counts. After it, the SEND does not have to be kept.
+    fn record_ack(&mut self, item: &Sendack) {
+        let ack = Ack { stored_id: item.stored_id, seq: item.message_seq, reason: item.reason };
+        self.acks.entry(item.message_id).or_insert(ack);
+    }
+
+    fn record_refusals(&mut self, items: &[RefusedItem]) {
+        for item in items {
+            let send = Send::decode(&item.body).unwrap();
+            self.record_ack(&item.refusal.to_sendack(send.message_id));
+        }
+    }
+}
+
 #[derive(Clone)]
 pub(crate) struct FakeGateway {
     pub(crate) state: Arc<Mutex<State>>,
@@ -73,12 +88,7 @@ impl Handler for RecordingHandler {
                         (item.reason, item.server_key.to_owned(), item.salt.to_owned(), delivery.body.clone());
                     state.connacks.insert(item.conn, connack);
                 }
-                Kind::Sendack => {
-                    let item = Sendack::decode(&delivery.body).unwrap();
-                    let ack = Ack { stored_id: item.stored_id, seq: item.message_seq, reason: item.reason };
-                    // The first answer counts. After it, the SEND does not have to be kept.
-                    state.acks.entry(item.message_id).or_insert(ack);
-                }
+                Kind::Sendack => state.record_ack(&Sendack::decode(&delivery.body).unwrap()),
                 Kind::Kick => {
                     let item = Kick::decode(&delivery.body).unwrap();
                     state.kicks.push((item.conn, item.text.to_owned()));
@@ -122,10 +132,11 @@ impl FakeGateway {
         let link = |target| {
             let config = LinkSetConfig { window, ..LinkSetConfig::new(target, instance, incarnation) };
             let preamble: Option<Arc<dyn Preamble>> = Some(Arc::new(SessionSnapshot(Arc::clone(&state))));
+            let state = Arc::clone(&state);
             let hooks = LinkHooks {
                 preamble,
                 on_done: Arc::new(|_| {}),
-                on_refused: None,
+                on_refused: Some(Arc::new(move |items| state.lock().record_refusals(&items))),
                 on_lost: None,
                 quarantine: None,
                 on_poison: Arc::new(|poisoned| unreachable!("{poisoned:?}")),

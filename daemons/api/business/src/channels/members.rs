@@ -3,7 +3,6 @@
 use std::collections::HashSet;
 
 use wk_proto::cluster::v1 as pb;
-use wk_proto::cluster::v1::command::Change;
 
 use super::ChannelTarget;
 use crate::error::{ApiError, internal_error};
@@ -29,18 +28,11 @@ impl ChannelTarget<'_> {
         let retained: HashSet<&str> = retained.iter().map(String::as_str).collect();
         let to_remove: Vec<String> =
             members.into_iter().map(|member| member.uid).filter(|uid| !retained.contains(&**uid)).collect();
-        let mut commands = Vec::new();
         if to_remove.len() + retained.len() > MEMBERS_PER_CHANGE_MAX {
             let result = self.change_members(node, Vec::new(), list, false, &to_remove).await;
-            return result.map(|()| commands).map_err(|err| internal_error(error_text, &err));
+            return result.map(|()| Vec::new()).map_err(|err| internal_error(error_text, &err));
         }
-        // UNTIL 0.7: a worker of 0.5 changes only the conversations of users who are removed by name.
-        if !to_remove.is_empty() {
-            let change = pb::ListChange { list: Some(self.list_key(list)), members: to_remove };
-            commands.push(self.command(Change::Remove(change)));
-        }
-        commands.push(self.clear_command(list));
-        Ok(commands)
+        Ok(vec![self.clear_command(list)])
     }
 }
 

@@ -106,7 +106,7 @@ impl PageBuilder {
             .into_keys()
             .map(|(_, id, channel_type)| pb::ChannelRef { id, r#type: channel_type })
             .collect();
-        pb::ChannelsReply { channels, next, sorted: true, partial: false, total: None, demo_count, sort_keys }
+        pb::ChannelsReply { channels, next, partial: false, total: None, demo_count, sort_keys }
     }
 }
 

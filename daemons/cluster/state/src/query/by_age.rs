@@ -76,7 +76,6 @@ pub(super) fn list_channels(
     Ok(pb::ChannelsReply {
         channels,
         next: vec![1; usize::from(has_more)],
-        sorted: true,
         partial: false,
         total: Some(total),
         demo_count: 0,

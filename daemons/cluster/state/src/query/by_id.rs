@@ -81,7 +81,7 @@ fn build_reply(
     }
     let channels =
         page.entries.into_iter().map(|((_, channel_type), id)| pb::ChannelRef { id, r#type: channel_type }).collect();
-    Ok(pb::ChannelsReply { channels, next, sorted: true, partial, total: None, demo_count: 0, sort_keys })
+    Ok(pb::ChannelsReply { channels, next, partial, total: None, demo_count: 0, sort_keys })
 }
 
 /// Merges the pages of several nodes. The result covers only the buckets that all of them have reached in time.
@@ -195,7 +195,6 @@ mod tests {
         let mut partial_pages = 0;
         loop {
             let reply = list_with_timeout(db, &request, &all_buckets, limit, timeout).unwrap();
-            assert!(reply.sorted);
             assert!(reply.channels.is_sorted_by_key(|channel| channel.id.clone()));
             assert!(reply.channels.len() <= limit);
             found.extend(reply.channels.into_iter().map(|channel| channel.id));

@@ -94,7 +94,7 @@ pub fn merge_channels(
     let (entries, has_more) = merge_by_age(pages, age_page.newer, request.limit);
     let (sort_keys, channels) = entries.into_iter().map(|(key, channel)| (key.to_be_bytes().to_vec(), channel)).unzip();
     let next = vec![1; usize::from(has_more)];
-    Ok(pb::ChannelsReply { channels, next, sorted: true, total, sort_keys, ..pb::ChannelsReply::default() })
+    Ok(pb::ChannelsReply { channels, next, total, sort_keys, ..pb::ChannelsReply::default() })
 }
 
 fn claimed_page(reply: pb::ChannelsReply) -> Result<Page<Vec<u8>, pb::ChannelRef>, RequestRefusal> {

@@ -56,7 +56,7 @@ pub(super) fn list_rows(
     for ((id, sub_id), value) in page.selected {
         rows.push(pb::PutRow { key: Some(pb::RowKey { table: request.table, id, sub: sub_id }), value });
     }
-    Ok(pb::RowsReply { more: page.first_excluded.is_some(), rows, sorted: true })
+    Ok(pb::RowsReply { more: page.first_excluded.is_some(), rows })
 }
 
 /// Collects the first `limit` entries that are sorted after the name `after`.
@@ -221,7 +221,6 @@ mod tests {
         let mut names = Vec::new();
         loop {
             let reply = crate::query::list_rows(db, &request).unwrap();
-            assert!(reply.sorted);
             names.extend(
                 reply
                     .rows

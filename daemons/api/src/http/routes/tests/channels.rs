@@ -62,7 +62,7 @@ async fn channels_are_written_through_their_owners() {
 }
 
 #[tokio::test]
-async fn reset_removes_only_dropped_members() {
+async fn reset_of_a_short_list_is_one_change() {
     use pb::command::Change;
     let server = test_server(test_config());
     // The channel has the members u1 and u2.
@@ -85,10 +85,10 @@ async fn reset_removes_only_dropped_members() {
     };
     let reset_body = r#"{"channel_id":"g1","channel_type":2,"reset":1,"subscribers":["u2","u3"]}"#;
     for path in ["/channel", "/channel/subscriber_add"] {
-        assert_eq!(changes(path, reset_body).await, [["row", "-u1", "clear", "+u2,u3"]]);
+        assert_eq!(changes(path, reset_body).await, [["row", "clear", "+u2,u3"]]);
     }
     let channel_body = r#"{"channel_id":"g1","channel_type":2}"#;
-    assert_eq!(changes("/channel/subscriber_remove_all", channel_body).await, [["-u1,u2", "clear"]]);
+    assert_eq!(changes("/channel/subscriber_remove_all", channel_body).await, [["clear"]]);
 }
 
 #[tokio::test]

@@ -64,11 +64,7 @@ pub(super) fn fake_rows(request: &pb::RowsRequest) -> pb::RowsReply {
         is_in_range(request.bucket, request.last_bucket, &request.prefix, &key.id)
             && after.is_none_or(|after| (key.id.as_str(), key.sub) > after)
     };
-    pb::RowsReply {
-        rows: (1..=3).map(row).filter(is_selected).collect(),
-        more: false,
-        sorted: request.last_bucket.is_some(),
-    }
+    pb::RowsReply { rows: (1..=3).map(row).filter(is_selected).collect(), more: false }
 }
 
 fn is_in_range(bucket: u32, last_bucket: Option<u32>, prefix: &str, id: &str) -> bool {
@@ -108,7 +104,6 @@ pub(super) fn fake_channels(request: &pb::ChannelsRequest) -> pb::ChannelsReply 
         && [0, 2].contains(&request.r#type);
     pb::ChannelsReply {
         channels: is_selected.then_some(channel).into_iter().collect(),
-        sorted: request.last_bucket.is_some(),
         total: request.by_age.map(|_| 1),
         ..Default::default()
     }

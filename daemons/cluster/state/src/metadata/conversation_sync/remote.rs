@@ -117,12 +117,12 @@ impl SyncCandidates {
     /// # Errors
     /// The answer has the wrong length, or a key is damaged.
     pub fn to_reply(&self, changed: pb::ChangedReply) -> Result<pb::ConversationSyncReply, RequestRefusal> {
-        if changed.last_seqs.len().min(changed.last_ms.len()) != self.page.candidates.len() {
+        let changes = decode_changes(changed);
+        if changes.len() != self.page.candidates.len() {
             return Err(RequestRefusal::mismatched_reply());
         }
         let mut entries = Vec::new();
-        for (candidate, ChannelChange { activity, recent }) in self.page.candidates.iter().zip(decode_changes(changed))
-        {
+        for (candidate, ChannelChange { activity, recent }) in self.page.candidates.iter().zip(changes) {
             if let Some(entry) = candidate.to_entry(&self.request, activity)? {
                 let recent = if entry.last_seq > 0 { recent } else { None };
                 entries.push(pb::SyncEntry { recent, ..entry });
@@ -203,11 +203,9 @@ pub fn encode_changes(changes: Vec<ChannelChange>) -> pb::ChangedReply {
 }
 
 pub fn decode_changes(reply: pb::ChangedReply) -> Vec<ChannelChange> {
-    // UNTIL 0.7: a node of 0.5 reports only that there are new messages.
-    let changed_ms = if reply.changed_ms.is_empty() { &reply.last_ms } else { &reply.changed_ms };
     let mut recents = reply.recents.into_iter();
     let mut changes = Vec::with_capacity(reply.last_seqs.len());
-    for ((&last_seq, &last_ms), &changed_ms) in reply.last_seqs.iter().zip(&reply.last_ms).zip(changed_ms) {
+    for ((&last_seq, &last_ms), &changed_ms) in reply.last_seqs.iter().zip(&reply.last_ms).zip(&reply.changed_ms) {
         changes.push(ChannelChange {
             activity: ChannelActivity { last_seq, last_ms, changed_ms },
             recent: recents.next().filter(|recent| recent.head.is_some()),

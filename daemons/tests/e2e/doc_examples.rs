@@ -310,7 +310,7 @@ async fn try_backup_script_compares_restore_with_live_node() -> anyhow::Result<(
     Ok(())
 }
 
-const PRODUCTION_PAGE: &str = "docs/operate/production.md";
+const LOAD_BALANCER_PAGE: &str = "docs/operate/load-balancer.md";
 
 /// If the node closed an idle connection first, nginx could send a request on it, and respond with 502.
 #[test]
@@ -319,7 +319,7 @@ fn nginx_example_closes_idle_connections_before_the_node() -> anyhow::Result<()>
         let values = text.lines().filter_map(|line| line.trim().strip_prefix(setting));
         values.filter_map(|value| value.split_once('s')?.0.trim().parse().ok()).collect()
     };
-    let nginx = seconds(&code_block(PRODUCTION_PAGE, "nginx", "upstream")?, "keepalive_timeout");
+    let nginx = seconds(&code_block(LOAD_BALANCER_PAGE, "nginx", "upstream")?, "keepalive_timeout");
     let node = seconds(&read_repo_file("supervisor/src/init/wukongim.yaml")?, "idleTimeout:");
     let (nginx, node) = nginx.iter().max().zip(node.first()).context("both timeouts are set")?;
     ensure!(nginx < node, "nginx: {nginx} s, node: {node} s");

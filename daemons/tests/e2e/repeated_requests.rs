@@ -1,4 +1,4 @@
-//! Requests that the load balancer of `docs/operate/production.md` may repeat take effect once.
+//! Requests that the load balancer of `docs/operate/load-balancer.md` may repeat take effect once.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Follows `wksupervisor init` as a new user does: with the commands that it prints, and those of the production page.
+//! Follows `wksupervisor init` as a new user does: with the commands that it prints, and those of the manual.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -11,8 +11,10 @@ use wk_testkit::client::{Client, Login};
 use wk_testkit::node::{Node, bin_dir};
 use wk_testkit::reserved_port::ReservedPort;
 
-use super::{PRODUCTION_PAGE, code_block};
+use super::{LOAD_BALANCER_PAGE, code_block};
 
+const PRODUCTION_PAGE: &str = "docs/operate/production.md";
+const CLUSTER_PAGE: &str = "docs/operate/cluster.md";
 /// Without `--config`, `init` would choose the file of the package, if that is installed on this machine.
 const OWN_FILE: &str = "--config wukongim.yaml";
 /// Variables that move the listeners to free ports. The first is for clients.
@@ -174,12 +176,12 @@ async fn files_of_three_nodes_form_a_cluster() -> anyhow::Result<()> {
 async fn production_example_passes_the_strict_check() -> anyhow::Result<()> {
     let mut home = Home::new()?;
     home.variables.retain(|(name, _)| !ADDRESS_VARS.contains(name));
-    let example = |needle| anyhow::Ok(code_block(PRODUCTION_PAGE, "sh", needle)?.replace("/etc/wukongim/", ""));
-    home.shell(&example("--nodes")?).await?;
-    home.shell(&format!("{} {OWN_FILE}", example("--from")?.trim_end())).await?;
-    home.shell(&example("sed -i -E")?).await?;
+    let example = |page, needle| anyhow::Ok(code_block(page, "sh", needle)?.replace("/etc/wukongim/", ""));
+    home.shell(&example(CLUSTER_PAGE, "--nodes")?).await?;
+    home.shell(&format!("{} {OWN_FILE}", example(CLUSTER_PAGE, "--from")?.trim_end())).await?;
+    home.shell(&example(CLUSTER_PAGE, "sed -i -E")?).await?;
     let mut yaml = std::fs::read_to_string(home.path("wukongim.yaml"))?;
-    yaml += &code_block(PRODUCTION_PAGE, "yaml", "proxyProtocol")?;
+    yaml += &code_block(LOAD_BALANCER_PAGE, "yaml", "proxyProtocol")?;
     for printed in [5001, 5100, 5200, 5300, 5400, 11110].map(|port| format!("10.0.0.1:{port} ")) {
         ensure!(yaml.contains(&printed), "{printed}");
         let port = ReservedPort::new()?;
@@ -187,6 +189,6 @@ async fn production_example_passes_the_strict_check() -> anyhow::Result<()> {
         home.ports.push(port);
     }
     std::fs::write(home.path("wukongim.yaml"), yaml)?;
-    home.shell(&example("wksupervisor check")?).await?;
+    home.shell(&example(PRODUCTION_PAGE, "wksupervisor check")?).await?;
     Ok(())
 }

@@ -23,6 +23,8 @@ from hosts import TIMEOUT, Host, enter_private_network, wait_for
 DOCS = Path(__file__).resolve().parents[4] / "docs"
 INSTALL = "start/install.md"
 PRODUCTION = "operate/production.md"
+CLUSTER = "operate/cluster.md"
+LOAD_BALANCER = "operate/load-balancer.md"
 BACKUP = "operate/backup.md"
 MONITORING = "operate/monitoring.md"
 CONFIG = "/etc/wukongim/wukongim.yaml"
@@ -189,17 +191,17 @@ def try_single_node(host: Host) -> None:
 
 def write_files(host: Host) -> dict[str, str]:
     """Returns the files of all nodes by their names."""
-    host.shell(block(PRODUCTION, "--nodes"))
+    host.shell(block(CLUSTER, "--nodes"))
     return {path.name: path.read_text() for path in host.file("/root").glob("wukongim-*.yaml")}
 
 
 def configure(host: Host, files: dict[str, str]) -> None:
     name = f"wukongim-{1000 + host.number}.yaml"
     host.file(f"/root/{name}").write_text(files[name])
-    host.shell(block(PRODUCTION, "--from").replace("wukongim-1001.yaml", name))
-    host.shell(block(PRODUCTION, "sed -i -E").replace("10.0.0.1:", f"{host.address}:"))
+    host.shell(block(CLUSTER, "--from").replace("wukongim-1001.yaml", name))
+    host.shell(block(CLUSTER, "sed -i -E").replace("10.0.0.1:", f"{host.address}:"))
     with host.file(CONFIG).open("a") as file:
-        file.write(block(PRODUCTION, "proxyProtocol:"))
+        file.write(block(LOAD_BALANCER, "proxyProtocol:"))
     check_file_owner(host)
     host.shell(block(PRODUCTION, "wksupervisor check"))
 
@@ -237,7 +239,7 @@ def move_secret(host: Host) -> None:
 
 
 def verify_cluster(hosts):
-    output = hosts[0].shell(block(PRODUCTION, "/readyz"))
+    output = hosts[0].shell(block(CLUSTER, "/readyz"))
     for host in hosts:
         expect(f"{host.address}:11110", output)
         wait_output(host, "wkctl nodes", "All is well. One node may fail.")
@@ -255,7 +257,7 @@ def set_up(hosts):
     """Starts the cluster."""
     first = hosts[0]
     for host in hosts:
-        host.shell(block(PRODUCTION, "systemctl enable"))
+        host.shell(block(CLUSTER, "systemctl enable"))
     verify_cluster(hosts)
     check_api_needs_token(first)
     for host in hosts:

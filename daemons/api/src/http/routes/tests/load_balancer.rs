@@ -1,4 +1,4 @@
-//! Compares the nginx configuration of `docs/operate/production.md` with the route table.
+//! Compares the nginx configuration of `docs/operate/load-balancer.md` with the route table.
 
 use axum::http::Method;
 
@@ -9,7 +9,7 @@ use crate::proxy::Retry;
 /// Returns the patterns of the locations whose requests go to this upstream, and are not repeated.
 fn unrepeated_locations(upstream: &str) -> Vec<String> {
     let page =
-        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operate/production.md")).unwrap();
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operate/load-balancer.md")).unwrap();
     let locations = page.split("  location ").skip(1).map(|rest| rest.split_once('}').unwrap().0);
     locations
         .filter(|location| location.contains(&format!("proxy_pass http://{upstream}")))

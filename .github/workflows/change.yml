@@ -19,7 +19,7 @@ jobs:
     outputs:
       jobs: ${{ steps.list.outputs.jobs }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - id: list
         run: echo "jobs=$(.ci/run --list | jq --raw-input --null-input --compact-output '[inputs]')" >> "$GITHUB_OUTPUT"
 
@@ -34,17 +34,14 @@ jobs:
     timeout-minutes: 90
     # Debian 12. The tests create namespaces, control groups and loop devices.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --volume /dev:/dev
     env:
       WK_CACHE: /var/cache/wukongim
     steps:
-      - uses: actions/checkout@v4
-      # The tests install their tools from conda-forge.
-      - uses: mamba-org/setup-micromamba@v2
-        with:
-          init-shell: none
-      - uses: actions/cache@v4
+      - uses: actions/checkout@v7
+      - uses: ./.github/actions/tools
+      - uses: actions/cache@v6
         with:
           path: |
             /var/cache/wukongim
@@ -53,7 +50,7 @@ jobs:
           restore-keys: change-${{ matrix.job }}-
       - run: .ci/run ${{ matrix.job }}
       - if: always()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: test-logs-${{ matrix.job }}
           path: /var/cache/wukongim/target-ci/test-logs

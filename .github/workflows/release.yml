@@ -20,21 +20,21 @@ jobs:
     timeout-minutes: 300
     # Debian 12 has the oldest supported C library. The cache is a volume, because buildah cannot store on overlayfs.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --volume /dev:/dev --volume /var/cache/wukongim
     env:
       WK_CACHE: /var/cache/wukongim
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - name: Check that the tag names the version of Cargo.toml
         run: grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - run: >-
           apt-get update && apt-get install -y --no-install-recommends
-          libclang-dev dpkg-dev debootstrap buildah runc systemd-container iproute2 python3-venv
+          libclang-dev dpkg-dev debootstrap buildah runc systemd-container iproute2
       - run: rustup component add llvm-tools
       # This also starts a node from each of the three, and runs the requests of the README.
       - run: cargo xtask release --output target/files
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: ${{ matrix.arch }}
           path: target/files
@@ -48,7 +48,7 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
       - name: Merge the files of both architectures
         run: |
           mkdir files

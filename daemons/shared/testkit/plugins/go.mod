@@ -1,7 +1,8 @@
 module plugins
 
-go 1.23.4
+go 1.27
 
+// The indirect versions stay those of the kit, because existing plugins are built with them.
 require github.com/WuKongIM/go-pdk v1.0.3
 
 require (

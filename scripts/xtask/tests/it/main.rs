@@ -62,6 +62,14 @@ fn sudo_uses_the_toolchain_of_the_caller() {
 }
 
 #[test]
+fn old_or_missing_node_is_refused() {
+    assert!(Machine::new().run("require_node", 69).ends_with("PATH has none"));
+    let machine = Machine::new().with_program("bin/node", "v18.19.0");
+    assert!(machine.run("require_node", 69).ends_with("PATH has 18.19.0"));
+    machine.with_program("bin/node", "v100.0.0").run("require_node", 0);
+}
+
+#[test]
 fn fedora_gets_its_own_package_names() {
     let text = Machine::new().with_program("bin/dnf", "").run("require_packages g++ make iproute2", 69);
     assert!(text.ends_with("sudo dnf install -y gcc-c++ make iproute"), "{text}");

@@ -35,7 +35,7 @@ func (a *archive) PersistAfter(c *pdk.Context) {
 }
 
 func main() {
-	if err := pdk.RunServer(func() interface{} { return &archive{} }, "wk.plugin.archive"); err != nil {
+	if err := pdk.RunServer(func() any { return &archive{} }, "wk.plugin.archive"); err != nil {
 		panic(err)
 	}
 }

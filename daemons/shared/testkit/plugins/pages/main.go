@@ -69,7 +69,7 @@ func ask(c *pdk.HttpContext) {
 		return
 	}
 	_, refused := pdk.S.Request("/no/such/path", nil)
-	c.JSON(http.StatusOK, map[string]interface{}{
+	c.JSON(http.StatusOK, map[string]any{
 		"sent":          sent.MessageId,
 		"messages":      messages.ChannelMessageResps[0].Messages,
 		"conversations": conversations.Channels,
@@ -83,7 +83,7 @@ func ask(c *pdk.HttpContext) {
 }
 
 func main() {
-	if err := pdk.RunServer(func() interface{} { return &pages{} }, "wk.plugin.pages"); err != nil {
+	if err := pdk.RunServer(func() any { return &pages{} }, "wk.plugin.pages"); err != nil {
 		panic(err)
 	}
 }

@@ -10,7 +10,7 @@ func (s *stamp) Send(c *pdk.Context) {
 }
 
 func main() {
-	if err := pdk.RunServer(func() interface{} { return &stamp{} }, "wk.plugin.stamp"); err != nil {
+	if err := pdk.RunServer(func() any { return &stamp{} }, "wk.plugin.stamp"); err != nil {
 		panic(err)
 	}
 }

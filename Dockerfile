@@ -7,7 +7,7 @@ RUN find /src -type f ! -name Cargo.toml ! -name Cargo.lock \
     ! -path /src/scripts/rocksdb ! -path /src/scripts/prerequisites ! -path '/src/.cargo/*' \
     \( -name '*.rs' -exec sh -c 'echo "fn main() { }" > "$1"' - {} \; -o -delete \)
 
-FROM rust:1-slim-bookworm AS build
+FROM rust:1.100-slim-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends g++ make libclang-dev clang
 WORKDIR /src
 COPY --from=manifests /src .
@@ -33,7 +33,7 @@ LABEL org.opencontainers.image.title="WuKongIM in Rust" \
 # BusyBox is the wget of the original's image: health checks use options that only it has, and `localhost` has to be 127.0.0.1 for it, where the
 # API answers. A new volume takes its mode from this folder: any `user:` may write it.
 RUN apt-get update \
- && apt-get install -y --no-install-recommends busybox ca-certificates libstdc++6 restic \
+ && apt-get install -y --no-install-recommends busybox ca-certificates restic \
  && rm -rf /var/lib/apt/lists/* /var/cache/apt/* /var/log/*.log /var/log/apt \
  && ln -s /usr/local/bin/entrypoint /home/app \
  && useradd --uid 5100 --home-dir /root --no-create-home --shell /usr/sbin/nologin wukongim \

@@ -30,12 +30,12 @@ const PACKAGE_FILE: &str = "wukongim.deb";
 /// Maximum number of boots that the script may ask for.
 const BOOTS_MAX: usize = 5;
 /// Packages in addition to a minimal system.
-const EXTRA_PACKAGES: &str = "systemd,systemd-sysv,dbus,procps,libstdc++6,iproute2,curl,openssl";
+const EXTRA_PACKAGES: &str = "systemd,systemd-sysv,dbus,procps,iproute2,curl,openssl";
 /// Tree for `boot/diagnosis.py`. It must not have systemd-coredump, whose installation sets sysctls of the machine.
 const DIAGNOSIS_ROOTFS: rootfs::RootfsSpec = rootfs::RootfsSpec {
     dir: "debian12-diagnosis",
     // gdb needs Boost by a virtual name, which debootstrap does not resolve.
-    packages: "systemd,systemd-sysv,dbus,procps,libstdc++6,iproute2,curl,openssl,gdb,libboost-regex1.74.0,linux-perf",
+    packages: "systemd,systemd-sysv,dbus,procps,iproute2,curl,openssl,gdb,libboost-regex1.74.0,linux-perf",
     marker_file: "usr/bin/perf",
 };
 /// Unit that runs the script and then powers off. `LOG` is replaced by the target of its output.

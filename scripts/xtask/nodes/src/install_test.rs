@@ -35,21 +35,16 @@ test -x /usr/lib/wukongim/plugins/assistant.wkp
 HOME=/var/lib/wukongim exec setpriv --reuid=wukongim --regid=wukongim --init-groups wksupervisor run --config \
 /etc/wukongim/wukongim.yaml";
 /// Unpacks the archive and starts a node with the default settings.
-const ARCHIVE_SCRIPT: &str =
-    "apt-get update -qq && apt-get install -y -qq --no-install-recommends libstdc++6 >/dev/null
-cd /root && tar -xf /in/wukongim-*.tar.gz
+const ARCHIVE_SCRIPT: &str = "cd /root && tar -xf /in/wukongim-*.tar.gz
 exec ./wukongim-*/usr/bin/wksupervisor run";
 /// Unpacks the archive, and runs `wksupervisor init` and the commands that it prints, which are indented.
-const INIT_SCRIPT: &str =
-    "apt-get update -qq && apt-get install -y -qq --no-install-recommends libstdc++6 curl >/dev/null
+const INIT_SCRIPT: &str = "apt-get update -qq && apt-get install -y -qq --no-install-recommends curl >/dev/null
 cd /root && tar -xf /in/wukongim-*.tar.gz
 ./wukongim-*/usr/bin/wksupervisor init >printed && grep '^  ' printed | sh -e";
 /// Part of the last response to these commands.
 const INIT_CHAT_MESSAGE: &str = r#""payload":"aGk=""#;
 /// Starts a node with the default settings, from the folder that `cargo install` fills.
-const CARGO_INSTALL_SCRIPT: &str =
-    "apt-get update -qq && apt-get install -y -qq --no-install-recommends libstdc++6 >/dev/null
-PATH=/root/.cargo/bin:$PATH exec wksupervisor run";
+const CARGO_INSTALL_SCRIPT: &str = "PATH=/root/.cargo/bin:$PATH exec wksupervisor run";
 
 /// Files of a release that can be installed without a container engine, each with the script that starts its node.
 const RELEASE_SCRIPTS: [(&str, &str); 2] =

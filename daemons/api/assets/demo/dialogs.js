@@ -5,7 +5,7 @@ const $ = (selector) => document.querySelector(selector);
 /** @type {(selector: string) => any[]} */
 const $$ = (selector) => [...document.querySelectorAll(selector)];
 
-/** A program that is Ann, for a browser or Node.js 22. `address`: of the gateway. */
+/** A program that is Ann, for a browser or Node.js 26. `address`: of the gateway. */
 export const sampleCode = ({ address, session, key }) => `\
 const im = new WebSocket('${address}');
 const request = (id, method, params) => im.send(JSON.stringify({ jsonrpc: '2.0', id, method, params }));

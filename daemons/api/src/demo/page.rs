@@ -74,9 +74,9 @@ texts! {
         machine has in your network: a phone does not reach it by the name in the address bar.",
         "请将 demo.addr 设为 0.0.0.0:5172 并重启，然后用本机在网络中的地址打开此页：\
          手机无法通过地址栏中的名称访问本机。";
-    app_hint = "This is Ann, with her address and token: run it with Node.js 22 or in the console of a browser, and \
+    app_hint = "This is Ann, with her address and token: run it with Node.js 26 or in the console of a browser, and \
         Ben hears from her.",
-        "这就是 Ann，地址和令牌已填好：在 Node.js 22 或浏览器控制台中运行，Ben 就会收到消息。";
+        "这就是 Ann，地址和令牌已填好：在 Node.js 26 或浏览器控制台中运行，Ben 就会收到消息。";
     app_guide = "The guide docs/start/app.md builds a chat app in 13 steps, with an SDK:",
         "指南 docs/start/app.md 用十三步和一个 SDK 搭建聊天应用：";
     app_docs = "HTTP API", "HTTP API 文档";

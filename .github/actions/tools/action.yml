@@ -4,6 +4,10 @@ description: Installs Python, Node.js and Go, and micromamba, with which the tes
 runs:
   using: composite
   steps:
+    - uses: actions/setup-go@v6
+      with:
+        go-version: "1.27"
+        cache: false
     - uses: mamba-org/setup-micromamba@v3
       with:
         init-shell: none
@@ -11,5 +15,5 @@ runs:
     - shell: bash
       run: |
         micromamba create --yes --quiet --prefix /opt/tools --override-channels --channel conda-forge \
-          "python=$(<.python-version)" nodejs=26 go-nocgo=1.27
-        ln -s /opt/tools/bin/{python3,node,npm,go} /usr/local/bin
+          "python=$(<.python-version)" nodejs=26
+        ln -s /opt/tools/bin/{python3,node,npm} /usr/local/bin

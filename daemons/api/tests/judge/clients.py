@@ -3,8 +3,6 @@
 Each one logs in, acknowledges what it receives, and keeps every frame as a plain dict with its kind under "frame".
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -1,8 +1,6 @@
 #!/usr/bin/env python3
 """Judges the HTTP API, the webhooks and what clients receive by the recorded answers of the original. See README.md."""
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import json

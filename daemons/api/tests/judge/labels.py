@@ -3,8 +3,6 @@
 A label keeps its identity within a scenario: what was equal before is equal after.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import time

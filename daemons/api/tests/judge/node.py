@@ -1,7 +1,5 @@
 """A fresh node of the programs under test, on free ports and in a folder of its own."""
 
-from __future__ import annotations
-
 import contextlib
 import pathlib
 import shutil

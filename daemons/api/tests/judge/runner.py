@@ -1,7 +1,5 @@
 """Carries out the steps of a scenario against a server and notes what came back."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import re

@@ -1,7 +1,5 @@
 """The webhook of a business backend: answers 200 and keeps what it hears."""
 
-from __future__ import annotations
-
 import http.server
 import json
 import re

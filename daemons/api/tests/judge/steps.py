@@ -4,8 +4,6 @@ A text "$name" is replaced by a saved value with its type, "${name}" inside a lo
 All ids of a scenario begin with its name and "_": webhooks are told apart by it.
 """
 
-from __future__ import annotations
-
 import base64
 from typing import Any
 

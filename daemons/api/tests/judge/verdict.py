@@ -1,7 +1,5 @@
 """Compares what came back with what the original answered, and knows which differences are meant."""
 
-from __future__ import annotations
-
 import json
 import pathlib
 import re

@@ -352,7 +352,7 @@ mod tests {
                 serve(&listener, Some(tls_config), router, gauge, Timeouts::default(), stop.clone()).unwrap();
             let mut roots = rustls::RootCertStore::empty();
             roots.add(CertificateDer::from_pem_slice(cert_authority.pem().as_bytes()).unwrap()).unwrap();
-            let provider = Arc::new(rustls::crypto::ring::default_provider());
+            let provider = Arc::new(wk_tls::crypto_provider());
             let builder =
                 rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
             let connector =

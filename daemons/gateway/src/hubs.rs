@@ -13,7 +13,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use wk_link::Kind;
 use wk_link::RefusedItem;
 use wk_link::item::{self, Body as _};
@@ -47,7 +47,7 @@ pub struct ReactorReports {
 }
 
 /// The messages into which one item is split, each with its target reactor; `None`: all reactors.
-type RoutedMessages = SmallVec<[(Option<usize>, WorkerMessage); 1]>;
+type RoutedMessages = SmallVec<(Option<usize>, WorkerMessage), 1>;
 
 pub struct Hubs {
     shared: Arc<SharedState>,
@@ -122,8 +122,8 @@ impl Hubs {
         self.last_item_ms.store(now_ms, Ordering::Relaxed);
         self.dispatch(items.into_iter().flat_map(|(kind, body)| match (kind, self.router.route_item(kind, &body)) {
             (Kind::FrameOut, _) => self.split_frame(&body),
-            (_, Some(reactor)) => smallvec![(Some(reactor), WorkerMessage::Item(from, kind, body))],
-            (_, None) => smallvec![(None, WorkerMessage::UnroutedSendack(body))],
+            (_, Some(reactor)) => SmallVec::from([(Some(reactor), WorkerMessage::Item(from, kind, body))]),
+            (_, None) => SmallVec::from([(None, WorkerMessage::UnroutedSendack(body))]),
         }));
         if !self.has_capacity() {
             self.shared.copy_limit.on_congestion(now_ms);
@@ -143,7 +143,7 @@ impl Hubs {
             let reactor = Some(self.router.route_conn(conn));
             match routed.iter_mut().find(|(target, _)| *target == reactor) {
                 Some((_, WorkerMessage::Frame(_, conns))) => conns.push(conn),
-                _ => routed.push((reactor, WorkerMessage::Frame(body.slice_ref(out.frame), smallvec![conn]))),
+                _ => routed.push((reactor, WorkerMessage::Frame(body.slice_ref(out.frame), SmallVec::from([conn])))),
             }
         }
         routed

@@ -246,7 +246,7 @@ pub enum Event {
 }
 
 /// Connections that get the same frame. Most messages are for one or two.
-pub type ConnIds = SmallVec<[ConnId; 2]>;
+pub type ConnIds = SmallVec<ConnId, 2>;
 
 /// Message from a worker to the hub of a reactor.
 #[derive(Debug, Clone)]

@@ -174,9 +174,9 @@ async fn restore_preserves_data_and_clients_ahead_miss_nothing() -> anyhow::Resu
     assert_same_responses(&node, &before).await?;
     let api = node.api().await?;
     let mut restored_count = 0;
-    for pair in 0..2 {
+    for (pair, source) in recording.sources[..2].iter().enumerate() {
         let (sender_uid, receiver_uid) = pair_uids(pair);
-        let acks = recording.sources[pair].sent.iter().filter_map(SentMessage::ack);
+        let acks = source.sent.iter().filter_map(SentMessage::ack);
         for (message, ack) in api.history(&sender_uid, &receiver_uid, 1).await?.iter().zip(acks) {
             assert_eq!((&message["message_id"], &message["message_seq"]), (&json!(ack.id), &json!(ack.seq)));
             restored_count += 1;

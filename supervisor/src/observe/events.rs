@@ -199,12 +199,12 @@ fn append(path: &Path, event: &pb::Event) -> io::Result<()> {
         file = options.open(path)?;
     }
     // If the writer was killed or the disk was full, the last line is incomplete. Then begin a new line.
-    let mut last = [b'\n'];
+    let mut last = *b"\n";
     let len = file.metadata()?.len();
     if len > 0 {
         file.read_exact_at(&mut last, len - 1)?;
     }
-    let separator = if last == [b'\n'] { "" } else { "\n" };
+    let separator = if last == *b"\n" { "" } else { "\n" };
     let mut json = event_json(event);
     if let Some(details) = &event.details {
         json["details"] = serde_json::to_value(details)?;

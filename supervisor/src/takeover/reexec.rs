@@ -78,7 +78,7 @@ impl Invocation {
         SigSet::all().thread_block()?;
         // `Command::exec` would reset SIGPIPE, so that it ends the process, and would not undo this after a
         // failure.
-        Ok(nix::unistd::execve(&binary, &args, &vars)?)
+        nix::unistd::execve(&binary, &args, &vars).map_err(io::Error::from)
     }
 }
 

@@ -79,12 +79,12 @@ fn rotated_path(path: &Path) -> PathBuf {
 fn open_for_append(path: &Path) -> io::Result<(File, u64)> {
     let mut file = OpenOptions::new().create(true).read(true).append(true).mode(0o600).open(path)?;
     let size = file.metadata()?.len();
-    let mut last = [b'\n'];
+    let mut last = *b"\n";
     if size > 0 {
         file.read_exact_at(&mut last, size - 1)?;
     }
     // A full disk may have left an incomplete line.
-    if last != [b'\n'] {
+    if last != *b"\n" {
         file.write_all(b"\n")?;
     }
     Ok((file, size))

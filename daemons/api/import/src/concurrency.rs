@@ -51,7 +51,7 @@ impl RequestPermit<'_> {
         let limiter = self.limiter;
         if (limiter.successes.fetch_add(1, Ordering::Relaxed) + 1).is_multiple_of(SUCCESSES_PER_INCREASE) {
             let restored =
-                limiter.withheld.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |withheld| withheld.checked_sub(1));
+                limiter.withheld.try_update(Ordering::Relaxed, Ordering::Relaxed, |withheld| withheld.checked_sub(1));
             limiter.semaphore.add_permits(usize::from(restored.is_ok()));
         }
     }
@@ -60,7 +60,7 @@ impl RequestPermit<'_> {
     pub(super) fn record_failure(self) {
         let limiter = self.limiter;
         limiter.successes.store(0, Ordering::Relaxed);
-        let reduced = limiter.withheld.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |withheld| {
+        let reduced = limiter.withheld.try_update(Ordering::Relaxed, Ordering::Relaxed, |withheld| {
             if withheld + 1 < limiter.permits_max { Some(withheld + 1) } else { None }
         });
         if reduced.is_ok()

@@ -50,8 +50,9 @@ impl Fingerprints {
             Err(err) if err.kind() == io::ErrorKind::NotFound => {}
             Err(err) => return Err(err),
         }
+        let (records, _) = bytes.as_chunks::<RECORD_BYTES>();
         let by_key: HashMap<u64, u64> =
-            bytes.chunks_exact(RECORD_BYTES).map(|record| (read_u64(record, 0), read_u64(record, 8))).collect();
+            records.iter().map(|record| (read_u64(record, 0), read_u64(record, 8))).collect();
         // Rewrite the file without replaced records, and without a partial record at its end.
         let replacement = AtomicFile::create(&path, MODE_PRIVATE)?;
         let mut file = replacement.as_file().try_clone()?;

@@ -121,7 +121,7 @@ struct Follower {
 impl Follower {
     /// Starts a follower that knows no serving node.
     fn start(port: Port) -> Self {
-        drop(rustls::crypto::ring::default_provider().install_default());
+        wk_tls::install_crypto_provider();
         let registry = Metrics::new();
         let dir = tempfile::tempdir().unwrap();
         let stop = CancellationToken::new();

@@ -157,7 +157,7 @@ impl FakePeers {
 
     fn fail_if_fenced(&self) -> Result<(), Status> {
         let is_fenced =
-            self.state.fenced_calls.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1)).is_ok();
+            self.state.fenced_calls.try_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1)).is_ok();
         if is_fenced { Err(wk_rpc::status::with_code(cluster::Code::Fenced, "not the owner any more")) } else { Ok(()) }
     }
 }

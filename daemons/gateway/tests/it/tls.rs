@@ -53,7 +53,7 @@ pub(crate) static TLS_FIXTURE: LazyLock<TlsFixture> = LazyLock::new(|| {
 });
 
 fn new_tls_client(version: &'static SupportedProtocolVersion, protocols: &[&str]) -> ClientConnection {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(wk_tls::crypto_provider());
     let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(&[version]).unwrap();
     let mut config = builder.with_root_certificates(TLS_FIXTURE.roots.clone()).with_no_client_auth();
     config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();

@@ -39,7 +39,7 @@ use crate::settings::{PLUGIN_NO, Settings};
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result {
     // The error is ignored: it means that a provider is already installed.
-    drop(rustls::crypto::ring::default_provider().install_default());
+    wk_tls::install_crypto_provider();
     let state = Arc::default();
     let (question_tx, question_rx) = tokio::sync::mpsc::channel(limits::WAITING_MAX);
     let assistant = Assistant { state: Arc::clone(&state), question_tx };

@@ -125,7 +125,7 @@ pub(crate) async fn install(source: &ProgramSource, dir: &Path, env: &[(String, 
     // Remove the URL from the error, because it may contain a secret.
     let to_error = |err: reqwest::Error| InstallError::Http { mode: mode.clone(), err: err.without_url() };
     // The error is ignored: it means that a provider is already installed.
-    drop(rustls::crypto::ring::default_provider().install_default());
+    wk_tls::install_crypto_provider();
     let proxies = proxies(env).map_err(to_error)?;
     let client = match client_builder(&proxies).build() {
         // A machine without certificates can still download over http. There only a redirect to https fails.

@@ -33,7 +33,7 @@ impl Tracked {
     /// `content`: the file from the start of any chunk on.
     fn stored(name: &str, state: FileState, content: &[u8]) -> Self {
         let last_chunk = match Format::for_file(name) {
-            Format::AuditLog => Some(content.chunks_exact(CHUNK_BYTES).remainder().to_vec()),
+            Format::AuditLog => Some(content.as_chunks::<CHUNK_BYTES>().1.to_vec()),
             _ => None,
         };
         Self::Stored { state, last_chunk }

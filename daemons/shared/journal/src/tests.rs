@@ -220,7 +220,7 @@ impl Consumer for FakeConsumer {
         if hang_on != 0 && ids.contains(&hang_on) {
             std::future::pending::<()>().await;
         }
-        if self.failures_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1)).is_ok() {
+        if self.failures_left.try_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1)).is_ok() {
             return fail(FailureKind::Unavailable);
         }
         let is_refused = self.refused_ids.lock().iter().any(|id| ids.contains(id));

@@ -36,7 +36,7 @@ pub(crate) async fn read_body(mut response: Response) -> anyhow::Result<String> 
 
 pub(crate) fn client_builder() -> reqwest::ClientBuilder {
     // An error means that another test of this process has installed it.
-    drop(rustls::crypto::ring::default_provider().install_default());
+    wk_tls::install_crypto_provider();
     reqwest::Client::builder().timeout(crate::TEST_TIMEOUT)
 }
 
@@ -89,7 +89,7 @@ impl Api {
     /// # Errors
     /// See [`Api::new`].
     pub fn for_user(base_url: impl Into<String>, uid: &str, token: &str) -> anyhow::Result<Self> {
-        drop(rustls::crypto::ring::default_provider().install_default());
+        wk_tls::install_crypto_provider();
         let authorization = format!("Basic {}", STANDARD.encode(format!("{uid}:{token}")));
         let headers = [(AUTHORIZATION, authorization.parse()?)].into_iter().collect();
         let http = reqwest::Client::builder().timeout(crate::TEST_TIMEOUT).default_headers(headers).build()?;

@@ -107,9 +107,9 @@ impl Load {
             Poller::DEFAULT.retry(async || load.api.set_token(uid, &plan.token, conn.device_flag).await).await?;
         }
         let mut clients = Vec::new();
-        for index in 0..plan.conns.len() {
+        for (index, conn) in plan.conns.iter().enumerate() {
             let client = LoadClient::connect(recorder, index, resolver, seed).await;
-            clients.push(client.with_context(|| format!("connection {index} {:?}", plan.conns[index]))?);
+            clients.push(client.with_context(|| format!("connection {index} {conn:?}"))?);
         }
         for (index, client) in clients.into_iter().enumerate() {
             if plan.conns[index].is_stuck {

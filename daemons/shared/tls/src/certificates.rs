@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use rustls::ServerConfig;
-use rustls::crypto::ring::{Ticketer, default_provider};
+use rustls::crypto::ring::Ticketer;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use tokio::sync::Notify;
@@ -52,8 +52,8 @@ impl Certificates {
     /// # Panics
     /// Never: the provider has cipher suites for TLS 1.2 and 1.3.
     pub fn server_config(&self, protocols: &[&str]) -> Arc<ServerConfig> {
-        let builder =
-            ServerConfig::builder_with_provider(Arc::new(default_provider())).with_safe_default_protocol_versions();
+        let builder = ServerConfig::builder_with_provider(Arc::new(crate::crypto_provider()))
+            .with_safe_default_protocol_versions();
         let builder = builder.expect("the provider has cipher suites of TLS 1.2 and 1.3");
         let resolver: Arc<dyn ResolvesServerCert> = Arc::clone(&self.0) as _;
         let mut config = builder.with_no_client_auth().with_cert_resolver(resolver);

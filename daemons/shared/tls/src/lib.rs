@@ -3,7 +3,7 @@
 //!
 //! Parts: [`pem`] (parses the text), [`cert_pair`] (a certificate with its key, and its validity at a time),
 //! [`certificates`] (the pair in use, which is reloaded when its files change). The daemons that serve TLS and
-//! `wksupervisor check` use the same checks.
+//! `wksupervisor check` use the same checks. [`crypto_provider`] has the algorithms of all TLS connections.
 //!
 //! Invariants
 //! - An unusable pair never replaces a usable one.
@@ -15,7 +15,9 @@
 
 pub mod cert_pair;
 pub mod certificates;
+mod crypto;
 mod pem;
 
 pub use cert_pair::{CertError, CertFiles, CertPair, CertProblem, Validity};
 pub use certificates::Certificates;
+pub use crypto::{crypto_provider, install_crypto_provider};

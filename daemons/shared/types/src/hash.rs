@@ -5,12 +5,12 @@
 /// possible.
 pub fn hash_payload(payload: &[u8]) -> u64 {
     let mut hash = 0x9e37_79b9_7f4a_7c15_u64;
-    let mut words = payload.chunks_exact(8);
-    for word in &mut words {
-        hash = absorb(hash, word.try_into().unwrap_or_default());
+    let (words, remainder) = payload.as_chunks();
+    for word in words {
+        hash = absorb(hash, *word);
     }
     let mut last = [0; 8];
-    for (to, from) in last.iter_mut().zip(words.remainder()) {
+    for (to, from) in last.iter_mut().zip(remainder) {
         *to = *from;
     }
     hash = absorb(hash, last);

@@ -69,7 +69,7 @@ pub(super) struct PermissionCache {
     /// Data of the channel with an outstanding query.
     pending: MissingData,
     /// Permission data by sender.
-    senders: HashMap<Box<str>, SenderPermissions>,
+    senders: HashMap<String, SenderPermissions>,
     /// Incremented with each change of the channel's rows. Responses to older queries are ignored.
     epoch: u32,
 }

@@ -81,7 +81,8 @@ async fn read_listings(
             }
         }
     }
-    Ok(is_listed.chunks_exact(2).map(|pair| Listing { is_member: pair[0], is_denied: pair[1] }).collect())
+    let (pairs, _) = is_listed.as_chunks();
+    Ok(pairs.iter().map(|&[is_member, is_denied]| Listing { is_member, is_denied }).collect())
 }
 
 /// Queries whether a user is on the member list, and on the deny list.

@@ -95,7 +95,7 @@ pub fn conversation_command(
 
 /// Users who get their conversation with the first message of a channel, because they are on no member list. For a
 /// command channel, `id` includes the suffix.
-pub fn participants(channel_type: ChannelType, id: &str, mode: ConversationMode) -> SmallVec<[&str; 2]> {
+pub fn participants(channel_type: ChannelType, id: &str, mode: ConversationMode) -> SmallVec<&str, 2> {
     let is_command = id.ends_with(CMD_SUFFIX);
     let creates = match channel_type {
         // COMPAT: a chat with an agent begins when it is first read. Only members have the chat of a visitors channel.

@@ -79,7 +79,7 @@ impl Conn {
 /// Last message ids that a connection got.
 #[derive(Debug, Default)]
 struct RecentIds {
-    ids: SmallVec<[MessageId; RECENT_IDS_MAX]>,
+    ids: SmallVec<MessageId, RECENT_IDS_MAX>,
     next_index: usize,
     newest: MessageId,
 }
@@ -117,9 +117,9 @@ pub enum Presence {
 pub struct Sessions {
     conns: Slab<Conn>,
     by_id: HashMap<ConnId, usize>,
-    by_uid: HashMap<Arc<str>, SmallVec<[usize; 2]>>,
+    by_uid: HashMap<Arc<str>, SmallVec<usize, 2>>,
     /// Connections that have subscribed to a data channel, by channel id.
-    by_channel: HashMap<Box<str>, Vec<usize>>,
+    by_channel: HashMap<String, Vec<usize>>,
     /// One block for all connections. Separate allocations would be made during a burst and outlive it, and so keep
     /// the allocator from returning the pages around them.
     recent_ids: Slab<RecentIds>,
@@ -258,7 +258,7 @@ impl Sessions {
     }
 
     /// Indexes in `conns` of a user's connections. Empty for an unknown uid.
-    pub fn user_conns(&self, uid: &str) -> SmallVec<[usize; 2]> {
+    pub fn user_conns(&self, uid: &str) -> SmallVec<usize, 2> {
         self.by_uid.get(uid).cloned().unwrap_or_default()
     }
 

@@ -58,7 +58,7 @@ impl Session {
 #[derive(Debug, Default)]
 pub struct Presence {
     conns: HashMap<ConnId, Session>,
-    users: HashMap<Arc<str>, SmallVec<[ConnId; 2]>>,
+    users: HashMap<Arc<str>, SmallVec<ConnId, 2>>,
 }
 
 impl Presence {
@@ -98,7 +98,7 @@ impl Presence {
             session.uid = Arc::clone(uid);
             conns.push(conn);
         } else {
-            self.users.insert(Arc::clone(&session.uid), SmallVec::from_slice(&[conn]));
+            self.users.insert(Arc::clone(&session.uid), SmallVec::from([conn]));
         }
         self.conns.insert(conn, session);
     }

@@ -122,7 +122,7 @@ impl UserWorker {
             .presence
             .user_sessions(connect.uid)
             .filter(|session| session.device_flag == connect.device_flag && !session.kicked);
-        let kicks: SmallVec<[(ConnId, kick::KickAction); 2]> = same_flag
+        let kicks: SmallVec<(ConnId, kick::KickAction), 2> = same_flag
             .filter_map(|session| {
                 Some((session.conn, kick::action_for_login(level, connect.device_id, &session.device_id)?))
             })
@@ -225,7 +225,7 @@ impl UserWorker {
         now: Now,
         output: &mut impl Output,
     ) {
-        let conns: SmallVec<[ConnId; 4]> = self
+        let conns: SmallVec<ConnId, 4> = self
             .presence
             .user_sessions(uid)
             .filter(|session| flags.contains(&session.device_flag))

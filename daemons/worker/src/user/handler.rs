@@ -152,7 +152,7 @@ impl<'a> DecodedItem<'a> {
 #[derive(Debug, Default)]
 pub(super) struct UserQueue {
     pub(super) items: VecDeque<WorkItem>,
-    pub(super) pending_rows: SmallVec<[RowKind; 2]>,
+    pub(super) pending_rows: SmallVec<RowKind, 2>,
 }
 
 /// Result of trying one item.
@@ -372,7 +372,7 @@ impl UserWorker {
             HandleOutcome::Wait => SmallVec::new(),
             HandleOutcome::NeedsRow(kind) => {
                 self.query_row(uid, kind);
-                SmallVec::from_slice(&[kind])
+                SmallVec::from([kind])
             }
         };
         self.queues.insert(uid.into(), UserQueue { items: VecDeque::from([work_item]), pending_rows });

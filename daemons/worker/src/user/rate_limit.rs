@@ -21,7 +21,7 @@ const BURST_MESSAGES_MIN: u64 = 20;
 pub struct RateLimiter {
     /// Time by which one message moves `used_until_us` forward. 0: no limit. Unit: µs.
     interval_us: u64,
-    used_until_us: HashMap<Box<str>, u64>,
+    used_until_us: HashMap<String, u64>,
     next_cleanup_ms: u64,
 }
 

@@ -268,7 +268,7 @@ fn client_with_pool_size(idle_max: usize, urls: &[&str], signer: &Signer) -> Res
 /// Builds a client for these URLs. It works on a system without CA certificates, unless one of the URLs needs them.
 pub fn build_client(urls: &[&str], make_builder: impl Fn() -> ClientBuilder) -> reqwest::Result<Client> {
     // An error means that a provider is already installed.
-    drop(rustls::crypto::ring::default_provider().install_default());
+    wk_tls::install_crypto_provider();
     match make_builder().build() {
         // Without certificates only a redirect to https fails, and that request reports the error.
         Err(_) if !urls.iter().any(|url| is_https(url)) => make_builder().tls_certs_only([]).build(),

@@ -224,7 +224,8 @@ pub(super) fn node_state(
     let missing_groups = used_groups.iter().filter(|(group, _)| applied(*group) == 0).count();
     let lag_entries = used_groups.iter().map(|(group, last)| last.saturating_sub(applied(*group))).sum();
     let shard_groups = reported.applied.get(1..).unwrap_or_default();
-    let replica_count = shard_groups.chunks_exact(2).filter(|groups| !groups.contains(&0)).count();
+    let (shards, _) = shard_groups.as_chunks::<2>();
+    let replica_count = shards.iter().filter(|groups| !groups.contains(&0)).count();
     // Until the node is complete, it cannot replace the serving node.
     let is_synced = member.is_synced && groups_without_vote == 0 && reported.incomplete_groups == 0;
     if !reported.damaged.is_empty() {

@@ -4,7 +4,6 @@ use proptest::prelude::*;
 use prost::Message as _;
 use rustls::client::ClientConnection;
 use rustls::crypto::CryptoProvider;
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore, SupportedCipherSuite, SupportedProtocolVersion};
@@ -37,12 +36,15 @@ impl Fixture {
     }
 
     fn client(&self, version: &'static SupportedProtocolVersion) -> ClientConnection {
-        self.client_with_provider(default_provider(), version)
+        self.client_with_provider(wk_tls::crypto_provider(), version)
     }
 
     /// Creates a client that supports only this cipher suite.
     fn client_with_suite(&self, suite: SupportedCipherSuite) -> ClientConnection {
-        self.client_with_provider(CryptoProvider { cipher_suites: vec![suite], ..default_provider() }, suite.version())
+        self.client_with_provider(
+            CryptoProvider { cipher_suites: vec![suite], ..wk_tls::crypto_provider() },
+            suite.version(),
+        )
     }
 
     fn client_with_provider(
@@ -155,7 +157,8 @@ fn pair_after_reexec(fixture: &Fixture, version: &'static SupportedProtocolVersi
 fn session_survives_reexec_at_any_byte_offset() {
     let fixture = Fixture::new();
     // The certificate has an ECDSA key.
-    let suites = default_provider().cipher_suites.into_iter().filter(|suite| !format!("{suite:?}").contains("_RSA_"));
+    let suites =
+        wk_tls::crypto_provider().cipher_suites.into_iter().filter(|suite| !format!("{suite:?}").contains("_RSA_"));
     for suite in suites {
         let mut split_at = 0;
         let mut len = 0;

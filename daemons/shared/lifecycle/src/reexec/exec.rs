@@ -135,7 +135,7 @@ fn try_exec(
     SigSet::all().thread_block()?;
     // Not `Command::exec`: it resets SIGPIPE to its default action, which ends the process, and does not undo this
     // if the exec fails.
-    Ok(nix::unistd::execve(&program, &args, &vars)?)
+    nix::unistd::execve(&program, &args, &vars).map_err(io::Error::from)
 }
 
 fn to_cstring(text: &OsStr) -> Result<CString, std::ffi::NulError> {

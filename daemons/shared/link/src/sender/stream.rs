@@ -263,14 +263,8 @@ fn spawn_stall_report(shared: &Shared, link: &Link, incarnation: Incarnation, st
 }
 
 fn on_acks(shared: &Shared, link: &Link, acks: pb::Report) {
-    let settled = acks
-        .settled
-        .chunks_exact(2)
-        .filter_map(|pair| match pair {
-            [first, count] => Some((*first, *count)),
-            _ => None,
-        })
-        .collect();
+    let (ranges, _) = acks.settled.as_chunks();
+    let settled = ranges.iter().map(|&[first, count]| (first, count)).collect();
     let mut done = Vec::new();
     let refused = acks.refused.iter().map(|refused| (refused.position, SendRefusal::from_proto(refused))).collect();
     let acks = Acks { received: acks.received, settled, failed: acks.failed, refused };

@@ -49,9 +49,7 @@ impl RateLimiter {
     }
 
     fn try_acquire_at(&self, key: impl Hash, now: Duration) -> bool {
-        self.counter(key)
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |counter| self.advance(counter, now))
-            .is_ok()
+        self.counter(key).try_update(Ordering::Relaxed, Ordering::Relaxed, |counter| self.advance(counter, now)).is_ok()
     }
 
     fn counter(&self, key: impl Hash) -> &AtomicU64 {

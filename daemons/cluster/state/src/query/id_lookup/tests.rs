@@ -139,10 +139,8 @@ fn ids_of_nodes_with_different_clocks_are_found() {
         assert_eq!(ids.iter().map(|id| all.found.get(id).copied()).collect::<Vec<_>>(), expected);
         for index in (0..3_000).step_by(41).chain([699, 2_989, 2_999]) {
             assert_found(&log, &ids[index..=index], &expected[index..=index]);
-            assert_eq!(
-                log.find_in_ranges(vec![ids[index] - 128..=ids[index] + 128], LOOKUP_ROWS_MAX).unwrap(),
-                [(ids[index], index as u64 + 1)]
-            );
+            let range = ids[index] - 128..=ids[index] + 128;
+            assert_eq!(log.find_in_ranges(vec![range], LOOKUP_ROWS_MAX).unwrap(), [(ids[index], index as u64 + 1)]);
         }
         assert_found(&log, &[ids[5] + 1, ids[699] + 1], &[None, None]);
         assert_eq!(

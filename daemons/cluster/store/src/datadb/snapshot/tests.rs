@@ -20,7 +20,7 @@ impl FaultInjector for FailAfter {
         let is_exhausted = point != IoPoint::Read
             && self
                 .remaining
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |remaining| remaining.checked_sub(1))
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, |remaining| remaining.checked_sub(1))
                 .is_err();
         if is_exhausted { Err(io::Error::other("the machine stops")) } else { Ok(()) }
     }

@@ -8,11 +8,12 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use clap::ValueEnum;
 use futures_util::future::try_join_all;
+use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
 use wk_types::ChannelType;
-use wk_wire::{Recvack, ServerFrame, encode};
+use wk_wire::{RecvRef, Recvack, Sendack, ServerFrame, encode};
 
 use crate::Options;
 use crate::client::{Client, VERSION};
@@ -20,9 +21,12 @@ use crate::cpu::{as_f64, available_cpu_share};
 use crate::idle::connect_all;
 use crate::rate::{self, Traffic};
 use crate::report::{Measurement, Report, percentile};
+use audit::Audit;
+pub(crate) use audit::Findings;
 use backend::Backend;
 use requests::{Request, post_all, post_queued};
 
+mod audit;
 mod backend;
 mod requests;
 
@@ -35,6 +39,8 @@ const REQUEST_QUEUE_CAPACITY: usize = 65_536;
 const SETUP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Webhooks that have not arrived this long after the last message count as missing.
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same with `--audit`. It covers a failover, and the pauses of up to 30 s between retries.
+const AUDIT_WEBHOOK_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum Load {
@@ -66,8 +72,21 @@ fn is_offline(contact: usize) -> bool {
     contact % 2 == 1
 }
 
+/// Contact that gets message number `n` of a user.
+fn contact_for(index: usize, n: usize) -> usize {
+    (index + n) % CONTACTS
+}
+
+/// `None`: the contact is offline.
+fn contact_index(options: &Options, index: usize, contact: usize) -> Option<usize> {
+    if is_offline(contact) { None } else { Some((index + 1 + contact) % options.connections) }
+}
+
 fn contact_uid(options: &Options, index: usize, contact: usize) -> String {
-    if is_offline(contact) { format!("{}-{contact}", uid(options, index)) } else { uid(options, index + 1 + contact) }
+    match contact_index(options, index, contact) {
+        Some(online) => uid(options, online),
+        None => format!("{}-{contact}", uid(options, index)),
+    }
 }
 
 fn read_mark(uid: &str, sender: &str) -> Request {
@@ -129,6 +148,7 @@ struct Mix {
     sent_to_offline: AtomicU64,
     received: AtomicU64,
     dropped_requests: AtomicU64,
+    audit: Option<Mutex<Audit>>,
 }
 
 impl Mix {
@@ -140,7 +160,10 @@ impl Mix {
 
 impl Traffic for Mix {
     fn next_receiver(&self, options: &Options, index: usize, n: usize) -> String {
-        let contact = (index + n) % CONTACTS;
+        if let Some(audit) = &self.audit {
+            audit.lock().on_send(index);
+        }
+        let contact = contact_for(index, n);
         self.sent_to_offline.fetch_add(u64::from(is_offline(contact)), Ordering::Relaxed);
         if self.sent.fetch_add(1, Ordering::Relaxed).is_multiple_of(MESSAGES_PER_SYNC) {
             self.post(conversation_sync(options));
@@ -148,10 +171,30 @@ impl Traffic for Mix {
         contact_uid(options, index, contact)
     }
 
-    fn on_recv(&self, options: &Options, index: usize, from_uid: &str) {
-        if self.received.fetch_add(1, Ordering::Relaxed).is_multiple_of(RECVS_PER_MARK) {
-            self.post(read_mark(&uid(options, index), from_uid));
+    fn on_sendack(&self, options: &Options, index: usize, ack: &Sendack<'_>) {
+        if let Some(audit) = &self.audit {
+            let receiver = contact_index(options, index, contact_for(index, ack.client_seq as usize));
+            audit.lock().on_sendack(index, receiver, ack.reason.is_success().then_some(ack.message_id));
         }
+    }
+
+    fn on_recv(&self, options: &Options, index: usize, recv: &RecvRef<'_>) {
+        if let Some(audit) = &self.audit {
+            audit.lock().on_recv(index, recv.message_id);
+        }
+        if self.received.fetch_add(1, Ordering::Relaxed).is_multiple_of(RECVS_PER_MARK) {
+            self.post(read_mark(&uid(options, index), recv.from_uid));
+        }
+    }
+
+    fn on_close(&self, index: usize) {
+        if let Some(audit) = &self.audit {
+            audit.lock().on_close(index);
+        }
+    }
+
+    fn is_complete(&self) -> bool {
+        self.audit.as_ref().is_none_or(|audit| audit.lock().has_all_frames())
     }
 }
 
@@ -164,6 +207,7 @@ async fn run_mix(options: &Options) -> anyhow::Result<Report> {
         sent_to_offline: AtomicU64::default(),
         received: AtomicU64::default(),
         dropped_requests: AtomicU64::default(),
+        audit: options.audit.then(|| Mutex::new(Audit::new(options.connections))),
     });
     let send_messages = async {
         let result = rate::run_with(options, Arc::<Mix>::clone(&mix)).await;
@@ -175,7 +219,15 @@ async fn run_mix(options: &Options) -> anyhow::Result<Report> {
     let sent = mix.sent.load(Ordering::Relaxed);
     let sent_to_offline = mix.sent_to_offline.load(Ordering::Relaxed);
     // After a timeout, the report has the numbers of missing events.
-    timeout(WEBHOOK_TIMEOUT, backend.wait_for(sent, sent_to_offline)).await.ok();
+    if let Some(audit) = &mix.audit {
+        let audit = std::mem::take(&mut *audit.lock());
+        timeout(AUDIT_WEBHOOK_TIMEOUT, backend.wait_until(|events| audit.has_all_events(events))).await.ok();
+        // Events of other programs and of earlier runs must not count in the lags.
+        backend.retain(&audit.acknowledged_ids());
+        report.audit = Some(audit.findings(&backend.events(), options.addrs.len()));
+    } else {
+        timeout(WEBHOOK_TIMEOUT, backend.wait_for(sent, sent_to_offline)).await.ok();
+    }
     requests.latencies_us.sort_unstable();
     report.details.extend(backend.summarize(start, sent, sent_to_offline));
     report.details.extend([

@@ -29,7 +29,6 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use rustls::client::Resumption;
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore};
@@ -162,6 +161,9 @@ struct Options {
     /// For `app`: time that the backend takes for each webhook. Unit: ms.
     #[arg(long, default_value_t = 0)]
     backend_ms: u64,
+    /// For `app mix`: follow each message by its id, wait for late deliveries and events, and report the missing ones.
+    #[arg(long)]
+    audit: bool,
     /// For `fanout`: a message is in flight until the members have received it, and not only until its SENDACK.
     #[arg(long)]
     until_delivered: bool,
@@ -223,7 +225,7 @@ fn parse_ca_file(file: &str) -> Result<TlsClient, String> {
     let mut roots = RootCertStore::empty();
     roots.add(ca_cert).map_err(|e| e.to_string())?;
     let builder =
-        ClientConfig::builder_with_provider(Arc::new(default_provider())).with_safe_default_protocol_versions();
+        ClientConfig::builder_with_provider(Arc::new(wk_tls::crypto_provider())).with_safe_default_protocol_versions();
     let mut config = builder.map_err(|e| e.to_string())?.with_root_certificates(roots).with_no_client_auth();
     // All clients share this configuration, but one must not resume the session of another.
     config.resumption = Resumption::disabled();

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::task::{JoinSet, LocalSet, spawn_blocking};
 use tokio::time::{Instant, sleep_until};
 use wk_types::ChannelType;
-use wk_wire::{Recvack, ServerFrame, encode};
+use wk_wire::{RecvRef, Recvack, Sendack, ServerFrame, encode};
 
 use crate::Options;
 use crate::client::{Client, VERSION};
@@ -29,6 +29,10 @@ const WARM_UP: Duration = Duration::from_secs(2);
 /// channels exist.
 const NORMAL_PHASE: Duration = Duration::from_secs(6);
 const LIGHT_USER_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Longest wait for [`Traffic::is_complete`] after the last message. A SENDACK can take 30 s, and the server closes a
+/// connection that is idle for 3 minutes.
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Times of the phases, since the start of the run.
 #[derive(Debug, Clone)]
@@ -41,7 +45,14 @@ struct Phases {
 pub(crate) trait Traffic: Send + Sync {
     /// Channel id for message number `n` of a user.
     fn next_receiver(&self, options: &Options, index: usize, n: usize) -> String;
-    fn on_recv(&self, _options: &Options, _index: usize, _from_uid: &str) {}
+    /// The `client_seq` of `ack` is the number of the message.
+    fn on_sendack(&self, _options: &Options, _index: usize, _ack: &Sendack<'_>) {}
+    fn on_recv(&self, _options: &Options, _index: usize, _recv: &RecvRef<'_>) {}
+    fn on_close(&self, _index: usize) {}
+    /// While this is false, the connections stay open after the last message.
+    fn is_complete(&self) -> bool {
+        true
+    }
 }
 
 /// Each user writes to one partner.
@@ -103,16 +114,24 @@ async fn run_users(clients: Vec<Client>, first_index: usize, run: &Arc<Run>) -> 
     let local = LocalSet::new();
     let mut tasks = JoinSet::new();
     for (index, client) in (first_index..).zip(clients) {
-        tasks.spawn_local_on(run_user(client, index, Arc::clone(run)), &local);
+        let run = Arc::clone(run);
+        let user = async move {
+            // A user ends only if its connection fails.
+            run_user(client, index, &run).await.ok();
+            run.traffic.on_close(index);
+        };
+        tasks.spawn_local_on(user, &local);
     }
     let wait_for_responses = async {
         sleep_until(run.start + run.phases.end).await;
         while run.outcomes.lock().unanswered() > 0 && run.start.elapsed() < run.phases.end + RESPONSE_DEADLINE {
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        while !run.traffic.is_complete() && run.start.elapsed() < run.phases.end + COMPLETION_TIMEOUT {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     local.run_until(wait_for_responses).await;
-    // A user ends only if its connection fails.
     std::iter::from_fn(|| tasks.try_join_next()).count()
 }
 
@@ -144,7 +163,7 @@ pub(crate) fn parse_due(client_msg_no: &str) -> anyhow::Result<Duration> {
     micros.map(Duration::from_micros).context("a message of another program")
 }
 
-async fn run_user(mut client: Client, index: usize, run: Arc<Run>) -> anyhow::Result<()> {
+async fn run_user(mut client: Client, index: usize, run: &Run) -> anyhow::Result<()> {
     let is_light = index < run.options.light_users;
     let payload = vec![b'x'; run.options.payload];
     let pid = std::process::id();
@@ -168,10 +187,11 @@ async fn run_user(mut client: Client, index: usize, run: Arc<Run>) -> anyhow::Re
                 ServerFrame::Sendack(ack) => {
                     let due = *due_times.get(ack.client_seq as usize).context("a SENDACK without a SEND")?;
                     outcomes.on_sendack(due, run.start.elapsed(), ack.reason.is_success(), is_light);
+                    run.traffic.on_sendack(&run.options, index, &ack);
                 }
                 ServerFrame::Recv(recv) => {
                     outcomes.on_recv(parse_due(recv.client_msg_no)?, run.start.elapsed(), is_light);
-                    run.traffic.on_recv(&run.options, index, recv.from_uid);
+                    run.traffic.on_recv(&run.options, index, &recv);
                     let receipt =
                         Recvack { flags: recv.flags, message_id: recv.message_id, message_seq: recv.message_seq };
                     encode::recvack(out, &receipt, VERSION);

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 
 use crate::Options;
+use crate::app::Findings;
 use crate::cpu::{ProcSnapshot, as_f64, process_cpu_ns, round_to_3_decimals};
 
 /// Result of one run. Rates per second, times in ms, CPU in µs per message.
@@ -32,6 +33,8 @@ pub(crate) struct Report {
     /// Writes of the server's processes per message. Each one wakes another thread or process, or goes to a file.
     pub(crate) writes: f64,
     pub(crate) cpu_share: f64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) audit: Option<Findings>,
     /// Figures that only this kind of run has.
     #[serde(flatten)]
     pub(crate) details: BTreeMap<&'static str, f64>,
@@ -105,6 +108,7 @@ impl Report {
             switches,
             writes,
             cpu_share: measurement.cpu_share,
+            audit: None,
             details: BTreeMap::new(),
         }
     }

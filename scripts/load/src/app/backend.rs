@@ -1,6 +1,6 @@
 //! A backend that receives `msg.notify` and `msg.offline`, and measures how late they are.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -33,9 +33,9 @@ struct Message {
 type Arrivals = HashMap<i64, (Duration, Instant)>;
 
 #[derive(Default)]
-struct Events {
-    notify: Arrivals,
-    offline: Arrivals,
+pub(super) struct Events {
+    pub(super) notify: Arrivals,
+    pub(super) offline: Arrivals,
 }
 
 impl Events {
@@ -77,10 +77,25 @@ impl Backend {
 
     /// Waits until this many messages were reported with each event.
     pub(super) async fn wait_for(&self, notify: u64, offline: u64) {
-        let is_done = |events: &Events| events.notify.len() as u64 >= notify && events.offline.len() as u64 >= offline;
+        self.wait_until(|events| events.notify.len() as u64 >= notify && events.offline.len() as u64 >= offline).await;
+    }
+
+    pub(super) async fn wait_until(&self, is_done: impl FnMut(&Events) -> bool) {
         // This cannot fail, because `self` has a sender.
         self.events.subscribe().wait_for(is_done).await.ok();
         sleep(RESPONSE_GRACE).await;
+    }
+
+    pub(super) fn events(&self) -> watch::Ref<'_, Events> {
+        self.events.borrow()
+    }
+
+    /// Forgets the events of all other messages.
+    pub(super) fn retain(&self, message_ids: &HashSet<i64>) {
+        self.events.send_modify(|events| {
+            events.notify.retain(|id, _| message_ids.contains(id));
+            events.offline.retain(|id, _| message_ids.contains(id));
+        });
     }
 
     /// The lag lasts from the time when a message was due to the arrival of its request.

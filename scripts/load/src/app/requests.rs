@@ -1,6 +1,7 @@
 //! Sends the requests of a queue over a pool of connections.
 
 use std::cell::RefCell;
+use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use serde_json::Value;
@@ -10,6 +11,9 @@ use tokio::time::Instant;
 use crate::Options;
 use crate::http::ApiClient;
 use crate::report::RunCounts;
+
+/// A connection that was idle for longer is opened again, because the server closes it after 10 s.
+const IDLE_MAX: Duration = Duration::from_secs(8);
 
 #[derive(Debug)]
 pub(super) struct Request {
@@ -40,7 +44,11 @@ pub(super) async fn post_queued(
     let run_connection = |index| async move {
         let mut api = ApiClient::connect(options, index).await?;
         loop {
+            let idle_since = Instant::now();
             let Some(request) = queue.lock().await.recv().await else { return anyhow::Ok(()) };
+            if idle_since.elapsed() > IDLE_MAX {
+                api = reconnect(options, index).await?;
+            }
             let start = Instant::now();
             let response = api.post(request.path, &request.body).await;
             if response.is_err() {

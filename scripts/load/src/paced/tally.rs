@@ -26,6 +26,8 @@ struct User {
     received: Vec<bool>,
     /// Client sequence and channel sequence of the user's last accepted SEND.
     last_accepted: (u32, u64),
+    /// Whether a message has arrived since the previous sample.
+    is_reached: bool,
 }
 
 #[derive(Debug, Default, Clone, Copy, Serialize)]
@@ -85,6 +87,7 @@ impl Tally {
                 user.received.push(true);
             }
         }
+        user.is_reached = true;
         self.totals.delivered += 1;
         self.latencies_us.push(u32::try_from(latency.as_micros()).unwrap_or(u32::MAX));
     }
@@ -99,12 +102,17 @@ impl Tally {
         let per_second = |count: u64| (as_f64(count) / seconds).round();
         let totals = self.totals;
         self.latencies_us.sort_unstable();
+        let mut reached_users = 0;
+        for user in &mut self.users {
+            reached_users += u64::from(std::mem::take(&mut user.is_reached));
+        }
         let sample = json!({
             "offered_per_s": per_second((totals.sent - self.sampled.sent) * self.receivers),
             "refused_per_s": per_second((totals.refused - self.sampled.refused) * self.receivers),
             "rate_per_s": per_second(totals.delivered - self.sampled.delivered),
             "p99_ms": percentile(&self.latencies_us, 99),
             "outstanding": self.outstanding(),
+            "reached_users": reached_users,
             "totals": totals,
         });
         self.latencies_us.clear();
@@ -134,5 +142,7 @@ mod tests {
         assert_eq!(sample["outstanding"], 1);
         assert_eq!(sample["totals"]["duplicated"], 1);
         assert_eq!(sample["totals"]["reordered"], 1);
+        assert_eq!(sample["reached_users"], 1);
+        assert_eq!(tally.take_sample(Duration::from_secs(2))["reached_users"], 0);
     }
 }

@@ -25,6 +25,7 @@ mod procfs;
 mod reactions;
 mod reexec;
 mod replacement;
+mod report;
 mod scrub;
 mod search;
 mod series;
@@ -63,6 +64,8 @@ pub(crate) struct Options {
 
 #[derive(Debug, Clone, Subcommand)]
 enum Benchmark {
+    /// The tables of the page on performance, as Markdown. With `--runs 1` about 15 minutes. Needs root
+    Report(report::ReportOptions),
     /// The load of an app: 6,000 chats, half of the receivers offline, webhooks, read marks and conversation syncs
     App(app::AppOptions),
     /// The load of an app on three nodes for an hour, with retention, a backup, a roll and a kill. Needs root
@@ -74,6 +77,9 @@ enum Benchmark {
     /// Costs on a quiet node: a single message, one message a second, idle time, a page of history
     #[command(name = "lone")]
     LowLoad {
+        /// Program of the original server, whose single message and idle time are measured too
+        #[arg(long, value_name = "FILE")]
+        original: Option<PathBuf>,
         /// Folder with the programs of another build, to be measured alternately with this build
         #[arg(long = "against", value_name = "DIR")]
         baseline: Option<PathBuf>,
@@ -187,6 +193,7 @@ struct Bench {
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     match &options.benchmark {
+        Benchmark::Report(report_options) => report_options.check()?,
         Benchmark::App(app_options) => app_options.check()?,
         Benchmark::Soak(_) => cluster::check_sizes(&[soak::NODES])?,
         Benchmark::Nodes(nodes_options) => nodes_options.check()?,
@@ -204,11 +211,12 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let bench =
         Bench { bin_dir, runs: options.runs, seconds: options.seconds, config: options.config.clone(), env: &[] };
     match &options.benchmark {
+        Benchmark::Report(report_options) => bench.report(report_options),
         Benchmark::App(app_options) => bench.app(app_options),
         Benchmark::Soak(soak_options) => bench.soak(soak_options),
         Benchmark::Send(send_options) => bench.send(send_options),
         Benchmark::Latency => bench.latency(),
-        Benchmark::LowLoad { baseline } => bench.low_load(baseline.as_deref()),
+        Benchmark::LowLoad { original, baseline } => bench.low_load(original.as_deref(), baseline.as_deref()),
         Benchmark::Rate { rate, baseline } => bench.fixed_rate(*rate, baseline.as_deref()),
         Benchmark::Overload(overload_options) => bench.overload(overload_options),
         Benchmark::Wave(wave_options) => bench.wave(wave_options),

@@ -24,7 +24,7 @@ enum Command {
     /// Starts a node from source, package, `cargo install` and image, and chats with each
     #[command(name = "places")]
     InstallTest(install_test::Options),
-    /// Measures a node (profile `dist`) and prints JSON lines
+    /// Measures a node (profile `dist`) and prints JSON lines, or a report
     Bench(bench::Options),
 }
 

@@ -1,4 +1,4 @@
-//! `bench app`: the load of an app at a fixed rate. Each run has new servers.
+//! `bench app`: the load of an app at a fixed rate, or at the highest that a server sustains. Each run has new servers.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -16,13 +16,14 @@ use super::Bench;
 use super::cluster::{
     API_PORT, BenchCluster, ClusterNode, ClusterSize, DEFAULT_SHARDS, TCP_PORT, check_sizes, interrupt_flag,
 };
-use super::http::HttpClient;
 use super::node::BenchNode;
 use super::nodes::join_addresses;
 use super::original::OriginalServer;
 use super::procfs::Pids;
 use super::series::{Series, round};
 use super::startup::sleep;
+
+mod highest_rate;
 
 const MARKS_IN_FLIGHT: &str = "200";
 /// Time in which the servers finish their background work, and renew their cached metrics.
@@ -34,8 +35,8 @@ const COUNTERS: [(&str, &str, &str); 4] = [
     ("journal_reads", "wk_cluster_requests_total", "\"journal\""),
     ("cluster_requests", "wk_cluster_requests_total", ""),
 ];
-const SUMMARY_KEYS: [&str; 6] =
-    ["rate_per_s", "server_cpu_us", "p99_ms", "delivery_p99_ms", "push_p99_ms", "push_missing"];
+const SUMMARY_KEYS: [&str; 7] =
+    ["highest_per_s", "rate_per_s", "server_cpu_us", "p99_ms", "delivery_p99_ms", "push_p99_ms", "push_missing"];
 
 #[derive(Debug, Clone, Args)]
 pub(super) struct AppOptions {
@@ -51,6 +52,9 @@ pub(super) struct AppOptions {
     /// Messages or syncs a second, on all nodes together
     #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..))]
     rate: u32,
+    /// Search for the highest rate at which the p99 of deliveries is below 100 ms, and nothing is refused or missing
+    #[arg(long, conflicts_with_all = ["rate", "load"])]
+    highest_rate: bool,
     /// Time that the backend takes for each webhook. Unit: ms
     #[arg(long, default_value_t = 0)]
     backend_ms: u64,
@@ -127,22 +131,19 @@ impl Bench {
         let interrupted = interrupt_flag()?;
         let mut summary = Vec::new();
         for &nodes in &options.nodes {
-            let series = |suffix| Series::new(&format!("app-{}-{nodes}{suffix}", options.load.name()));
-            let mut turns = vec![(Programs::Build(&self.bin_dir), series(""))];
-            turns.extend(options.baseline.as_deref().map(|dir| (Programs::Build(dir), series("-against"))));
+            let mut servers = vec![(Programs::Build(&self.bin_dir), "")];
+            servers.extend(options.baseline.as_deref().map(|dir| (Programs::Build(dir), "-against")));
             if nodes == 1
                 && let Some(program) = options.original.as_deref()
             {
-                turns.push((Programs::Original(program), series("-original")));
+                servers.push((Programs::Original(program), "-original"));
             }
-            for _ in 0..self.runs {
-                for (programs, series) in &mut turns {
-                    ensure!(!interrupted.load(Ordering::Relaxed), "interrupted");
-                    series.add(self.run_app(options, programs, nodes, &interrupted)?)?;
-                }
-            }
-            for (_, series) in turns {
-                let medians = series.finish()?;
+            let results = if options.highest_rate {
+                self.search_highest_rates(options, &servers, nodes, &interrupted)?
+            } else {
+                self.run_app_in_turns(options, &servers, nodes, &interrupted)?
+            };
+            for medians in results {
                 let figures = SUMMARY_KEYS.iter().filter_map(|key| Some(format!("{key} {}", medians.get(key)?)));
                 let name = medians["bench"].as_str().unwrap_or_default();
                 summary.push(format!("{name:<22} {}", figures.collect::<Vec<_>>().join(", ")));
@@ -150,6 +151,56 @@ impl Bench {
         }
         print_status(&summary.join("\n"));
         Ok(())
+    }
+
+    /// Returns the medians of each server. `servers` has the end of the name of each series.
+    fn run_app_in_turns(
+        &self,
+        options: &AppOptions,
+        servers: &[(Programs<'_>, &str)],
+        nodes: u8,
+        interrupted: &AtomicBool,
+    ) -> anyhow::Result<Vec<Value>> {
+        let mut turns = Vec::new();
+        for (programs, suffix) in servers {
+            turns.push((programs, Series::new(&format!("app-{}-{nodes}{suffix}", options.load.name()))));
+        }
+        for _ in 0..self.runs {
+            for (programs, series) in &mut turns {
+                series.add(self.run_app(options, programs, nodes, interrupted)?)?;
+            }
+        }
+        turns.into_iter().map(|(_, series)| series.finish()).collect()
+    }
+
+    /// Searches for one server after the other, and judges each rate by the medians of its runs. Returns the medians at
+    /// the highest rate of each.
+    fn search_highest_rates(
+        &self,
+        options: &AppOptions,
+        servers: &[(Programs<'_>, &str)],
+        nodes: u8,
+        interrupted: &AtomicBool,
+    ) -> anyhow::Result<Vec<Value>> {
+        let mut results = Vec::new();
+        for (programs, suffix) in servers {
+            let line = highest_rate::search(|rate| {
+                let options = AppOptions { rate, ..options.clone() };
+                let run = || self.run_app(&options, programs, nodes, interrupted);
+                let mut series = Series::new(&format!("app-mix-{nodes}{suffix}-at-{rate}"));
+                for _ in 0..self.runs {
+                    // One run that breaks off must not cost the whole search.
+                    let line = run().or_else(|err| {
+                        print_status(&format!("  repeat the run at {rate} messages a second: {err:#}"));
+                        run()
+                    });
+                    series.add(line?)?;
+                }
+                series.finish()
+            })?;
+            results.push(Series::new(&format!("app-highest-{nodes}{suffix}")).print(&line)?);
+        }
+        Ok(results)
     }
 
     /// Starts the servers, and measures them once.
@@ -160,6 +211,7 @@ impl Bench {
         nodes: u8,
         interrupted: &AtomicBool,
     ) -> anyhow::Result<Value> {
+        ensure!(!interrupted.load(Ordering::Relaxed), "interrupted");
         let network = if nodes > 1 { Some(Network::new(nodes)?) } else { None };
         let host_ip = network.as_ref().map_or(Ipv4Addr::LOCALHOST, Network::host_ip);
         let backend = TcpListener::bind((host_ip, 0))?.local_addr()?;
@@ -170,11 +222,6 @@ impl Bench {
         match (programs, network) {
             (Programs::Original(program), _) => {
                 let server = OriginalServer::start(program, self.data_dir("original"), &config)?;
-                let mut api = HttpClient::connect(&server.api)?;
-                // Its groups elect their leaders after it has begun to listen.
-                for n in 0..256 {
-                    api.post_with_retry("/user/token", &json!({"uid": format!("probe{n}"), "token": "t"}))?;
-                }
                 let endpoints = Endpoints { tcp: server.tcp.clone(), api: server.api.clone(), pids: server.pids() };
                 measure(endpoints, &|| Ok(String::new()))
             }

@@ -15,8 +15,9 @@ use xtask::steps::spinner;
 use super::Bench;
 use super::messages::Workload;
 use super::node::BenchNode;
-use super::procfs::total_cpu_ns;
-use super::series::{Series, round};
+use super::original::OriginalServer;
+use super::procfs::{Pids, proportional_memory, total_cpu_ns};
+use super::series::{Series, as_f64, round};
 use super::startup::sleep;
 
 /// Cases of the benchmark, and the fields whose ratio between two builds is shown.
@@ -34,8 +35,8 @@ const PAGE_REQUESTS: u32 = 300;
 const WARM_UP: Duration = Duration::from_secs(2);
 
 impl Bench {
-    /// Measures the programs of this build, in turns with those of another build, if given.
-    pub(super) fn low_load(&self, baseline: Option<&Path>) -> anyhow::Result<()> {
+    /// Measures the programs of this build, in turns with those of another build and with the original, if given.
+    pub(super) fn low_load(&self, original: Option<&Path>, baseline: Option<&Path>) -> anyhow::Result<()> {
         let builds: Vec<(&str, &Path)> =
             [("", self.bin_dir.as_path())].into_iter().chain(baseline.map(|dir| ("-against", dir))).collect();
         let mut series = BTreeMap::new();
@@ -53,6 +54,11 @@ impl Bench {
                     series.entry(name.clone()).or_insert_with(|| Series::new(&name)).add(line)?;
                 }
             }
+            if let Some(program) = original {
+                for (name, line) in self.measure_quiet_original(program)? {
+                    series.entry(name.to_owned()).or_insert_with(|| Series::new(name)).add(line)?;
+                }
+            }
         }
         let medians: BTreeMap<String, Value> =
             series.into_iter().map(|(name, series)| Ok((name, series.finish()?))).collect::<anyhow::Result<_>>()?;
@@ -63,14 +69,31 @@ impl Bench {
         Ok(())
     }
 
-    /// Measures one node. Returns a line for each of [`CASES`].
-    fn measure_low_load(&self, node: &BenchNode) -> anyhow::Result<[Value; 4]> {
+    /// CPU time and memory of a server that has just started.
+    fn measure_empty_server(&self, pids: &Pids) -> anyhow::Result<Value> {
         sleep(WARM_UP);
-        let before = total_cpu_ns(&node.pids());
+        let before = total_cpu_ns(pids);
         let start = Instant::now();
         sleep(Duration::from_secs(self.seconds));
-        let spent = Duration::from_nanos(total_cpu_ns(&node.pids()).saturating_sub(before));
-        let idle = json!({"cpu_us_per_s": round(spent.as_secs_f64() * 1e6 / start.elapsed().as_secs_f64())});
+        let spent = Duration::from_nanos(total_cpu_ns(pids).saturating_sub(before));
+        Ok(json!({
+            "cpu_us_per_s": round(spent.as_secs_f64() * 1e6 / start.elapsed().as_secs_f64()),
+            "memory_mb": round(as_f64(proportional_memory(pids)?) / 1e6),
+        }))
+    }
+
+    /// Returns the lines of the original, with the names of their series.
+    fn measure_quiet_original(&self, program: &Path) -> anyhow::Result<[(&'static str, Value); 2]> {
+        let server = OriginalServer::start(program, self.data_dir("original"), "tokenAuthOn: false")?;
+        let idle = self.measure_empty_server(&server.pids())?;
+        let workload = Workload { login_retries: 3, ..Workload::SINGLE };
+        let single = self.run_load_at(&server.tcp, &server.pids(), &workload, "lone")?;
+        Ok([("lone-original", single), ("lone-idle-original", idle)])
+    }
+
+    /// Measures one node. Returns a line for each of [`CASES`].
+    fn measure_low_load(&self, node: &BenchNode) -> anyhow::Result<[Value; 4]> {
+        let idle = self.measure_empty_server(&node.pids())?;
         let single = self.run_load(node, &Workload::SINGLE, "lone")?;
         let mut one_per_second = self.run_load(node, &Workload { pause_ms: 1000, ..Workload::SINGLE }, "second")?;
         let field = |name: &str| {

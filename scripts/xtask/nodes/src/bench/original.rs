@@ -6,9 +6,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::Context;
+use serde_json::json;
 
 use super::http::{HttpClient, READY_POLLER};
 use super::procfs::Pids;
+
+/// Enough users that each of the original's 64 slots is likely to have one.
+const PROBE_USERS: usize = 256;
 
 /// A running original server. A drop ends it and removes its data.
 pub(super) struct OriginalServer {
@@ -20,6 +24,7 @@ pub(super) struct OriginalServer {
 }
 
 impl OriginalServer {
+    /// Returns when the server accepts writes.
     pub(super) fn start(program: &Path, dir: PathBuf, extra_config: &str) -> anyhow::Result<Self> {
         fs::create_dir_all(&dir)?;
         // The listeners are closed at the end of this line, so the ports are free again.
@@ -39,14 +44,19 @@ impl OriginalServer {
         );
         fs::write(&file, config)?;
         let log = File::create(dir.join("output.log"))?;
-        let mut command = Command::new(program);
+        // A relative path would be resolved in `dir`.
+        let mut command = Command::new(std::path::absolute(program)?);
         command.arg("--config").arg(&file).arg("--noStdout").current_dir(&dir).env("HOME", &dir);
         let process =
             command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn().context("start the original")?;
         let this = Self { process, dir, api: api.clone(), tcp: tcp.clone(), ws: ws.clone() };
-        READY_POLLER
+        let mut api = READY_POLLER
             .poll_blocking(|| Ok(HttpClient::connect(&this.api).into()))
             .context("the original does not listen")?;
+        // Its groups elect their leaders after it has begun to listen.
+        for n in 0..PROBE_USERS {
+            api.post_with_retry("/user/token", &json!({"uid": format!("probe{n}"), "token": "t"}))?;
+        }
         Ok(this)
     }
 

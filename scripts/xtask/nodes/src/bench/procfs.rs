@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::Context;
 use procfs::process::{Process, Status};
 
 /// Process ids by name.
@@ -33,6 +34,16 @@ pub(super) fn user_memory(pids: &Pids) -> BTreeMap<String, u64> {
     pids.iter().map(|(name, pid)| (name.clone(), memory_bytes(*pid, user_kib))).collect()
 }
 
+/// Resident memory of all processes, with their programs. A page that several share counts once (PSS). Unit: bytes.
+pub(super) fn proportional_memory(pids: &Pids) -> anyhow::Result<u64> {
+    let mut bytes = 0;
+    for (name, pid) in pids {
+        let rollup = process(*pid).with_context(|| format!("{name} has ended"))?.smaps_rollup()?;
+        bytes += rollup.memory_map_rollup.iter().filter_map(|map| map.extension.map.get("Pss")).sum::<u64>();
+    }
+    Ok(bytes)
+}
+
 /// Open file descriptors of all processes.
 pub(super) fn descriptor_count(pids: &Pids) -> usize {
     pids.values().filter_map(|pid| process(*pid)?.fd_count().ok()).sum()
@@ -49,6 +60,7 @@ mod tests {
         assert!(total_cpu_ns(&pids) > 0);
         assert!(memory_bytes(pid, |status| status.vmrss) > 100_000);
         assert!(user_memory(&pids).get("me").is_some_and(|bytes| *bytes > 0));
+        assert!(proportional_memory(&pids).unwrap() > 100_000);
         assert!(descriptor_count(&pids) >= 3);
         assert_eq!((cpu_ns(0), memory_bytes(0, |status| status.vmrss)), (0, 0));
     }

@@ -22,10 +22,19 @@ impl Series {
 
     /// Prints the line of one run: the fields of `run`, with the names of the benchmark and the commit.
     pub(super) fn add(&mut self, run: Value) -> anyhow::Result<()> {
-        let line = self.to_line(run.as_object().cloned().unwrap_or_default());
-        writeln!(std::io::stdout(), "{line}")?;
+        let line = self.print(&run)?;
         self.runs.push(line);
         Ok(())
+    }
+
+    /// Prints and returns a line that does not count as a run.
+    pub(super) fn print(&self, fields: &Value) -> anyhow::Result<Value> {
+        let mut line = fields.as_object().cloned().unwrap_or_default();
+        line.insert("bench".into(), json!(self.name));
+        line.insert("commit".into(), json!(commit()));
+        let line = Value::Object(line);
+        writeln!(std::io::stdout(), "{line}")?;
+        Ok(line)
     }
 
     /// Prints and returns the medians.
@@ -42,15 +51,7 @@ impl Series {
         }
         medians.insert("runs".into(), json!(self.runs.len()));
         medians.insert("machine".into(), json!(machine()));
-        let line = self.to_line(medians);
-        writeln!(std::io::stdout(), "{line}")?;
-        Ok(line)
-    }
-
-    fn to_line(&self, mut fields: Map<String, Value>) -> Value {
-        fields.insert("bench".into(), json!(self.name));
-        fields.insert("commit".into(), json!(commit()));
-        Value::Object(fields)
+        self.print(&Value::Object(medians))
     }
 }
 

@@ -287,7 +287,7 @@ async fn inter_node_routes_of_the_original_are_served() {
     let path = "/tmpchannel/subscriber_set";
     assert_eq!(server.post(path, r#"{"channel_id":"t1____cmd","uids":["a","b","a"]}"#).await, (200, OK_BODY.into()));
     let (_, id, commands) = server.node.writes.lock().remove(0);
-    assert_eq!((id.as_str(), commands.len()), ("t1", 3), "remove the others, clear, add");
+    assert_eq!((id.as_str(), commands.len()), ("t1", 2), "clear, add");
     for (body, text) in [
         (r#"{"uids":["a"]}"#, "channel_id不能为空！"),
         (r#"{"channel_id":"t@","uids":["a"]}"#, "频道ID不能包含特殊字符！"),

@@ -64,7 +64,7 @@ pub(crate) struct Options {
 
 #[derive(Debug, Clone, Subcommand)]
 enum Benchmark {
-    /// The tables of the page on performance, as Markdown. With `--runs 1` about 15 minutes. Needs root
+    /// Tables of the page on performance, as Markdown. With `--runs 1 --seconds 4` about 15 minutes. Needs root
     Report(report::ReportOptions),
     /// The load of an app: 6,000 chats, half of the receivers offline, webhooks, read marks and conversation syncs
     App(app::AppOptions),

@@ -28,7 +28,7 @@ const ORIGINAL_PLACEHOLDER: &str = "FILE";
 
 #[derive(Debug, Clone, Args)]
 pub(super) struct ReportOptions {
-    /// Program of the original server. The sections `original` and `wave` need it
+    /// Program of the original server. The section `original` needs it
     #[arg(long, value_name = "FILE")]
     original: Option<PathBuf>,
     /// Tables to measure
@@ -72,8 +72,8 @@ struct Runner<'a> {
 impl ReportOptions {
     /// Fails if the report cannot run.
     pub(super) fn check(&self) -> anyhow::Result<()> {
-        if self.sections.iter().any(|section| matches!(section, Section::Original | Section::Wave)) {
-            let program = self.original.as_ref().context("the sections `original` and `wave` need --original FILE")?;
+        if self.sections.contains(&Section::Original) {
+            let program = self.original.as_ref().context("the section `original` needs --original FILE")?;
             ensure!(program.is_file(), "--original: {} is not a file", program.display());
         }
         if self.sections == [Section::Original] { Ok(()) } else { check_sizes(&[]) }

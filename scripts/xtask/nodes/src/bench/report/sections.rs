@@ -127,12 +127,9 @@ pub(super) fn overload(run: Run<'_>) -> Table {
 }
 
 pub(super) fn wave(run: Run<'_>) -> Table {
-    let unlimited = run("wave --modes retry --limit none --original FILE");
-    let limited = run("wave --modes retry");
-    let columns =
-        [(&unlimited, "wave-tcp-retry-original"), (&unlimited, "wave-tcp-retry"), (&limited, "wave-tcp-retry")];
-    let get = |key| columns.map(|(figures, series)| figures.get(series, key));
-    let head = ["15,000 clients", "Original", "This server", "This server, user worker with 5 % of a core"];
+    let columns = ["wave --modes retry --limit none", "wave --modes retry"].map(run);
+    let get = |key| columns.each_ref().map(|figures| figures.get("wave-tcp-retry", key));
+    let head = ["15,000 clients", "No CPU quota", "User worker with 5 % of a core"];
     let mut table = Table::new("A wave of logins", &head);
     table.row("logged in within 60 s", get("logged_in").map(count));
     table.row("time until the last login, s", get("login_s").map(number));

@@ -148,8 +148,6 @@ pub const DAMAGED_FILE_SERIES_MAX: usize = 16;
 /// Longest pause between two checks for expired messages. It is below the shortest `expire`, so that every deadline is
 /// seen in advance.
 pub const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A leader that has had no lease for this long looks for overdue messages like a new one.
-pub const EXPIRY_LEASE_GAP_MAX: Duration = Duration::from_secs(2);
 /// Shortest such pause, so that messages with close deadlines share their log entries.
 pub const EXPIRY_BATCH_INTERVAL: Duration = Duration::from_millis(50);
 /// Pause after a failure to delete expired messages, and for a channel that an import has claimed.

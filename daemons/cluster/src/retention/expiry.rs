@@ -39,8 +39,8 @@ use crate::control::Reconciler;
 use crate::groups::append::ChannelGroup;
 use crate::limits::{
     BARRIER_TIMEOUT, EXPIRY_BATCH_INTERVAL, EXPIRY_BUCKET_CONCURRENCY, EXPIRY_BUCKETS_IN_FLIGHT_MAX,
-    EXPIRY_CHANNEL_CONCURRENCY, EXPIRY_CLOCK_SAVE_INTERVAL, EXPIRY_LEASE_GAP_MAX, EXPIRY_POLL_INTERVAL,
-    EXPIRY_RECHECK_INTERVAL, EXPIRY_RETRY_DELAY, LEADER_POLL_INTERVAL,
+    EXPIRY_CHANNEL_CONCURRENCY, EXPIRY_CLOCK_SAVE_INTERVAL, EXPIRY_POLL_INTERVAL, EXPIRY_RECHECK_INTERVAL,
+    EXPIRY_RETRY_DELAY, LEADER_POLL_INTERVAL,
 };
 use crate::routing::{Barrier, Leadership, OverdueShards, ReadSet};
 
@@ -119,17 +119,13 @@ impl Expirer {
     /// Messages also become overdue while a leader has no quorum, and its term may outlast that.
     async fn watch_quorums(&self) {
         let shards = &self.remover.shards;
-        let mut leased_at = vec![Instant::now(); shards.channel_groups().len()];
         loop {
             sleep(until_next_tick(EXPIRY_POLL_INTERVAL)).await;
-            for (group, leased_at) in shards.channel_groups().iter().zip(&mut leased_at) {
+            for group in shards.channel_groups() {
                 let placement = group.placement();
                 // Without a quorum of the node group, nobody marks a shard as stopped.
-                if leased_at.elapsed() >= EXPIRY_LEASE_GAP_MAX || shards.conditions().is_stopped(placement.shard) {
+                if !shards.has_lease(placement.group) || shards.conditions().is_stopped(placement.shard) {
                     self.overdue.restart(placement.shard);
-                }
-                if shards.has_lease(placement.group) {
-                    *leased_at = Instant::now();
                 }
             }
         }

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use futures_util::future::try_join_all;
-use nix::sys::signal::Signal;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use serde_json::{Value, json};
 use wk_os::clock::unix_ms;
 use wk_testkit::client::{Client, Login};
@@ -83,9 +84,11 @@ async fn online_members_learn_of_expired_messages_also_after_a_crash() -> anyhow
     // The message expires while the api hangs. The next api may repeat the last commands.
     send(&api, "team", "unnoticed", 1).await?;
     let deleted_ms = unix_ms() + 1_500;
-    node.signal("api@0", Signal::SIGSTOP).await?;
+    let hung_pid = Pid::from_raw(node.instance("api@0").await?.pid.try_into()?);
+    kill(hung_pid, Signal::SIGSTOP)?;
     Poller::DEFAULT.until_true("the deadline", async || Ok(unix_ms() > deleted_ms)).await?;
-    node.kill_and_wait_ready("api@0").await?;
+    // The supervisor may have found the hang, and killed the process already.
+    kill(hung_pid, Signal::SIGKILL).ok();
     loop {
         let payload: Value = serde_json::from_slice(&ben.next_message().await?.payload)?;
         if payload["param"]["message_seqs"].as_array().is_some_and(|seqs| seqs.contains(&json!(4))) {
@@ -93,7 +96,7 @@ async fn online_members_learn_of_expired_messages_also_after_a_crash() -> anyhow
         }
     }
 
-    send(&api, "team", "last", 0).await?;
+    Poller::DEFAULT.retry(async || send(&api, "team", "last", 0).await).await?;
     let pushed = sink.wait_events("msg.offline", |events| texts(events).contains(&"last")).await?;
     assert!(texts(&pushed).iter().all(|msg_no| !msg_no.starts_with("wk.")), "{pushed:?}");
     Ok(())

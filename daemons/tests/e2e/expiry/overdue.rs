@@ -116,7 +116,8 @@ async fn failover_serves_no_overdue_message() -> anyhow::Result<()> {
     }
     third.kill_all().await?;
     std::fs::write(&delay_file, "200")?;
-    outlast(5).await?;
+    // Its leases last 5 s.
+    outlast(7).await?;
     let groups: Vec<&String> = groups.iter().collect();
     let survivors = [&second];
     // The reads are already waiting when the quorum returns.

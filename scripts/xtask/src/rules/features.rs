@@ -10,13 +10,16 @@ use crate::rules::ensure_no_problems;
 use crate::steps::stdout_of;
 
 pub(crate) fn check(root: &Path) -> anyhow::Result<()> {
-    let in_tests = external_crates(root, &["--workspace"])?;
     let mut problems = Vec::new();
-    // `cargo install` leaves out the assistant, which is a plugin.
-    let programs = NODE_PACKAGES.into_iter().filter(|package| *package != "wk-assistant");
-    for package in programs.chain(["xtask-nodes"]) {
-        for line in external_crates(root, &["--package", package, "--edges", "no-dev"])?.difference(&in_tests) {
-            problems.push(format!("{package} has only {line}: enable the other features in wk-workspace-hack"));
+    // In the complete tree, the features of a build dependency can hide those of the same crate in a program.
+    for edges in ["normal,build", "normal,no-proc-macro"] {
+        let in_tests = external_crates(root, &["--workspace", "--edges", &format!("{edges},dev")])?;
+        // `cargo install` leaves out the assistant, which is a plugin.
+        let programs = NODE_PACKAGES.into_iter().filter(|package| *package != "wk-assistant");
+        for package in programs.chain(["xtask-nodes"]) {
+            for line in external_crates(root, &["--package", package, "--edges", edges])?.difference(&in_tests) {
+                problems.push(format!("{package} has only {line}: enable the other features in wk-workspace-hack"));
+            }
         }
     }
     ensure_no_problems(problems)

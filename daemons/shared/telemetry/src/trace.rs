@@ -297,7 +297,7 @@ mod tests {
         assert!(entries(700_001).is_empty() || now < 2 * RETENTION_US, "an hour is over");
     }
     #[test]
-    #[ignore = "measures; docs/reference/performance.md §1 names the command"]
+    #[ignore = "measures; docs/reference/performance.md names the command"]
     fn measure_record_cost() {
         const EVENTS: i64 = 15_000_000;
         for enabled in [false, true, false, true, false, true] {

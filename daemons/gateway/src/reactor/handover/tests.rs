@@ -51,7 +51,7 @@ fn save(conns: &ConnsHandover, sessions: &SessionMap) -> Vec<u8> {
 }
 
 #[test]
-#[ignore = "measures; docs/reference/performance.md §3 names the command"]
+#[ignore = "measures; docs/reference/performance.md names the command"]
 fn measure_million_sessions() {
     let (conns, sessions) = load(&generate(1_000_000).encode_to_vec());
     let start = Instant::now();

@@ -2,13 +2,14 @@
 //! crates.io once per machine.
 
 use std::fs::{self, File};
+use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 
 use crate::build::{Profile, bin_dir, build_programs, target_dir};
-use crate::steps::{cargo, print_status, run_quiet, run_verbose};
+use crate::steps::{cargo, print_status, run_quiet, run_verbose, stdout_of};
 use crate::third_party;
 use crate::workspace::root;
 
@@ -29,19 +30,20 @@ pub struct Options {
 
 /// Builds the package and prints its path.
 pub fn run(options: &Options) -> anyhow::Result<()> {
-    build(if options.dev { Profile::Dev } else { Profile::Dist }, options.output.as_deref())
+    let package = build(if options.dev { Profile::Dev } else { Profile::Dist }, options.output.as_deref())?;
+    Ok(writeln!(std::io::stdout(), "{}", package.display())?)
 }
 
-/// Builds the programs and packs them.
-pub fn build(profile: Profile, output: Option<&Path>) -> anyhow::Result<()> {
+/// Builds the programs and packs them. Returns the path of the package.
+pub fn build(profile: Profile, output: Option<&Path>) -> anyhow::Result<PathBuf> {
     let root = root();
     build_programs(&root, profile, &[])?;
     pack(profile, &target_dir(&root), output)
 }
 
 /// Packs programs from a target folder. They keep their symbols, for backtraces. Packages that are not published are
-/// compressed quickly.
-pub fn pack(profile: Profile, target: &Path, output: Option<&Path>) -> anyhow::Result<()> {
+/// compressed quickly. Returns the path of the package.
+pub fn pack(profile: Profile, target: &Path, output: Option<&Path>) -> anyhow::Result<PathBuf> {
     let root = root();
     let bin_dir = bin_dir(target, profile);
     // Parallel runs must wait, because they would write manual pages and licences to the same folder.
@@ -59,7 +61,23 @@ pub fn pack(profile: Profile, target: &Path, output: Option<&Path>) -> anyhow::R
     // `cargo deb` is found through PATH.
     #[expect(clippy::disallowed_methods, reason = "the path of the shell, for a tool")]
     let path = std::env::var("PATH").unwrap_or_default();
-    run_verbose(command.env("PATH", format!("{}:{path}", cargo_deb_dir.display())))
+    command.env("PATH", format!("{}:{path}", cargo_deb_dir.display()));
+    // dpkg-shlibdeps must find Debian's libgcc. It fails on that of a newer GCC, which belongs to no package.
+    command.env("LD_LIBRARY_PATH", format!("/lib/{}-linux-gnu", std::env::consts::ARCH));
+    let package = PathBuf::from(stdout_of(command.stderr(Stdio::inherit()))?.trim_end());
+    check_depends_on_libc(&package)?;
+    Ok(package)
+}
+
+/// cargo-deb only warns if dpkg-shlibdeps fails. apt would then install the package where its programs cannot start.
+fn check_depends_on_libc(package: &Path) -> anyhow::Result<()> {
+    let depends = stdout_of(Command::new("dpkg-deb").arg("--field").arg(package).arg("Depends"))?;
+    ensure!(
+        depends.contains("libc6 (>="),
+        "{} does not depend on a version of libc6; see the warnings of dpkg-shlibdeps above",
+        package.display()
+    );
+    Ok(())
 }
 
 /// Writes manual pages and completions, which the programs generate from their definitions.

@@ -23,6 +23,7 @@ from hosts import TIMEOUT, Host, enter_private_network, wait_for
 DOCS = Path(__file__).resolve().parents[4] / "docs"
 INSTALL = "start/install.md"
 PRODUCTION = "operate/production.md"
+TLS = "operate/tls.md"
 CLUSTER = "operate/cluster.md"
 LOAD_BALANCER = "operate/load-balancer.md"
 BACKUP = "operate/backup.md"
@@ -30,6 +31,7 @@ MONITORING = "operate/monitoring.md"
 CONFIG = "/etc/wukongim/wukongim.yaml"
 PACKAGE = "/root/wukongim_test.deb"
 MANAGER_TOKEN = "/etc/wukongim/manager-token"
+PUBLIC_NAME = "chat.example.com"
 USERS = ["ann", "ben", "cat"]
 # A user in the group wukongim-adm.
 MEMBER = "alice"
@@ -186,7 +188,45 @@ def try_single_node(host: Host) -> None:
     host.shell("systemctl restart wukongim")
     check_login_needs_token(host)
     expect("true", host.shell(as_member("wkctl config tokenAuthOn")))
+    reinstall(host)
+
+
+def reinstall(host: Host) -> None:
     host.shell(f"dpkg -P wukongim && dpkg -i {PACKAGE}")
+
+
+def install_certificate(host: Host) -> str:
+    """Installs a self-signed certificate with the hook for certbot, and returns it."""
+    host.shell(
+        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 90"
+        f" -subj /CN={PUBLIC_NAME} -addext subjectAltName=DNS:{PUBLIC_NAME} -keyout privkey.pem -out fullchain.pem"
+    )
+    host.shell("RENEWED_LINEAGE=/root\n" + block(TLS, "RENEWED_LINEAGE"))
+    return host.file("/root/fullchain.pem").read_text()
+
+
+def try_production_node(host: Host, visitor: Host) -> None:
+    """Follows the production page, and verifies the node from another host. Leaves a new installation."""
+    host.shell(block(PRODUCTION, "oflag=dsync"))
+    host.shell(block(PRODUCTION, "MemoryMax="))
+    host.shell(block(PRODUCTION, "wksupervisor init"))
+    certificate = install_certificate(host)
+    settings = host.file(CONFIG).read_text()
+    settings = re.sub(r"^clients:\n  addr: .*\n", block(PRODUCTION, "tls: true"), settings, flags=re.MULTILINE)
+    host.file(CONFIG).write_text(settings + block(PRODUCTION, "wssAddr:"))
+    host.shell(block(PRODUCTION, "wksupervisor check"))
+    host.shell(block(PRODUCTION, "systemctl enable"))
+    output = host.shell(block(PRODUCTION, "api /route"))
+    for words in [f"wss://{PUBLIC_NAME}:5210", '"reason":1', '"payload":"aGk="']:
+        expect(words, output)
+
+    visitor.file("/root/trusted.pem").write_text(certificate)
+    visitor.shell(f"echo {host.address} {PUBLIC_NAME} >>/etc/hosts")
+    # curl ends the WebSocket connection with a timeout, which is an error.
+    output = visitor.shell("set +o pipefail\nexport CURL_CA_BUNDLE=trusted.pem\n" + block(PRODUCTION, "Upgrade:"))
+    expect("ready", output)
+    expect("HTTP/1.1 101", output)
+    reinstall(host)
 
 
 def write_files(host: Host) -> dict[str, str]:
@@ -303,6 +343,8 @@ def follow_manual(hosts, rootfs, package):
     add_member(hosts[0])
     step("a single node: init, a first chat, and upgrades of the package")
     try_single_node(hosts[0])
+    step("a single node for production, with TLS")
+    try_production_node(hosts[0], hosts[1])
     step("a cluster: configuration, start and metrics")
     files = write_files(hosts[0])
     for host in hosts:

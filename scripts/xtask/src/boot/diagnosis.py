@@ -58,7 +58,9 @@ def check_core_dump(host: Host) -> None:
     expect("\ncore dump     ", host.shell("wkctl why gateway"))
     output = host.shell(block(PAGE, "coredumpctl debug"))
     expect(f"PID: {pid} (wk-gateway)", output)
-    assert re.search(r"^#\d+ +0x\w+ in .*wk_gateway::", output, re.MULTILINE), f"gdb shows no names:\n{output}"
+    # gdb prints the hash of a crate after its name.
+    frame = r"^#\d+ +0x\w+ in .*wk_gateway\[\w+\]::"
+    assert re.search(frame, output, re.MULTILINE), f"gdb shows no names:\n{output}"
 
 
 def main() -> None:

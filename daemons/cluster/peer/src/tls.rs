@@ -7,6 +7,7 @@
 use std::io;
 use std::sync::Arc;
 
+use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
@@ -52,11 +53,15 @@ impl TlsContext {
     /// Creates a key and a certificate.
     pub(crate) fn new() -> io::Result<Self> {
         let provider = Arc::new(wk_tls::crypto_provider());
-        let certified = rcgen::generate_simple_self_signed(vec![SERVER_NAME.to_owned()]).map_err(io::Error::other)?;
-        let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(certified.signing_key.serialize_der()));
+        // A node that joins opens all its tunnels at once, and is marked as down if that takes too long. With P-384,
+        // the default of rcgen, each handshake needs several times as much CPU time.
+        let key_pair = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(io::Error::other)?;
+        let params = CertificateParams::new([SERVER_NAME.to_owned()]).map_err(io::Error::other)?;
+        let certificate = params.self_signed(&key_pair).map_err(io::Error::other)?;
+        let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key_pair.serialize_der()));
         let server = ServerConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(&[&TLS13]);
         let server = server.map_err(io::Error::other)?.with_no_client_auth();
-        let server = server.with_single_cert(vec![certified.cert.der().clone()], key).map_err(io::Error::other)?;
+        let server = server.with_single_cert(vec![certificate.der().clone()], key).map_err(io::Error::other)?;
         let verifier = Arc::new(AcceptAnyCert(provider.signature_verification_algorithms));
         let client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])
@@ -119,5 +124,24 @@ impl ServerCertVerifier for AcceptAnyCert {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.0.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::pki_types::alg_id;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn node_presents_a_p256_key() {
+        let tls = TlsContext::new().unwrap();
+        let (client, server) = tokio::io::duplex(4096);
+        let name = ServerName::try_from(SERVER_NAME).unwrap();
+        let (client, _server) =
+            tokio::try_join!(tls.connector.connect(name, client), tls.acceptor.accept(server)).unwrap();
+        let certificate = &client.get_ref().1.peer_certificates().unwrap()[0];
+        let algorithm = alg_id::ECDSA_P256.as_ref();
+        assert!(certificate.windows(algorithm.len()).any(|bytes| bytes == algorithm));
     }
 }

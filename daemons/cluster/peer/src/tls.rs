@@ -54,7 +54,7 @@ impl TlsContext {
     pub(crate) fn new() -> io::Result<Self> {
         let provider = Arc::new(wk_tls::crypto_provider());
         // A node that joins opens all its tunnels at once, and is marked as down if that takes too long. With P-384,
-        // the default of rcgen, each handshake needs several times as much CPU time.
+        // the default of rcgen, signing and verifying need over ten times as much CPU time.
         let key_pair = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(io::Error::other)?;
         let params = CertificateParams::new([SERVER_NAME.to_owned()]).map_err(io::Error::other)?;
         let certificate = params.self_signed(&key_pair).map_err(io::Error::other)?;

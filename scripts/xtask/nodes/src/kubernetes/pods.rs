@@ -15,7 +15,7 @@ use super::pod_logs;
 /// Name of the release, and of its namespace.
 pub(super) const NAME: &str = "wukongim";
 pub(super) const NODE_SELECTOR: &str = "--selector=app.kubernetes.io/component=node";
-/// Deadline for every condition. A rolling update is the longest wait.
+/// Deadline for every condition and every call of kubectl. A rolling update is the longest wait.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(240);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -51,9 +51,23 @@ pub(super) fn kubectl(args: &[&str]) -> anyhow::Result<String> {
 }
 
 pub(super) fn kubectl_command(args: &[&str]) -> Command {
-    let mut command = Command::new("kubectl");
-    command.args(["--namespace", NAME]).args(args);
+    let mut command = Command::new("timeout");
+    command.args(["--foreground", "--verbose", &WAIT_TIMEOUT.as_secs().to_string()]);
+    command.args(["kubectl", "--namespace", NAME]).args(args);
     command
+}
+
+/// Deletes pods and claims, and waits until none is terminating.
+///
+/// The wait of kubectl 1.34 is not used. It can mistake the replacement of a pod for the deleted one, because both have
+/// the same name, and then it never ends.
+pub(super) fn delete(targets: &[&str]) -> anyhow::Result<()> {
+    kubectl(&[&["delete", "--wait=false"], targets].concat())?;
+    wait_for(|| {
+        let output = "--output=jsonpath={.items[?(@.metadata.deletionTimestamp)].metadata.name}";
+        let names = kubectl(&["get", "pods,persistentvolumeclaims", output])?;
+        Ok(if names.is_empty() { None } else { Some(format!("still terminating: {names}")) })
+    })
 }
 
 pub(super) fn pod_name(ordinal: usize) -> String {

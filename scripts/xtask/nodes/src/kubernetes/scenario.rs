@@ -79,7 +79,7 @@ impl Step {
             Self::LoseVolume => [0, 2].into_iter().try_for_each(|ordinal| lose_volume(installation, ordinal)),
             Self::Update => update(installation),
             Self::DeleteAll => {
-                let delete = || kubectl(&["delete", "pods", NODE_SELECTOR]).map(drop);
+                let delete = || pods::delete(&["pods", NODE_SELECTOR]);
                 installation.under_load("all pods at once", REPLICAS, delete).map(drop)
             }
             Self::Restore => restore(installation),
@@ -165,7 +165,7 @@ fn lose_volume(installation: &mut Installation<'_>, ordinal: usize) -> anyhow::R
     let claim = format!("persistentvolumeclaim/data-{pod}");
     let volume = || kubectl(&["get", &claim, "--output=jsonpath={.spec.volumeName}"]);
     let before = volume()?;
-    let delete = || kubectl(&["delete", &claim, &format!("pod/{pod}")]).map(drop);
+    let delete = || pods::delete(&[&claim, &format!("pod/{pod}")]);
     installation.under_load(&format!("volume of pod {ordinal}"), REPLICAS, delete)?;
     ensure!(volume()? != before, "{pod} still has its volume");
     Ok(())
@@ -183,7 +183,7 @@ fn delete_random_pod(seed: u64, round: u32) -> anyhow::Result<()> {
     let mut hasher = DefaultHasher::new();
     (seed, round).hash(&mut hasher);
     let pod = pod_name(usize::try_from(hasher.finish() % REPLICAS as u64)?);
-    kubectl(&["delete", "pod", &pod])?;
+    pods::delete(&["pod", &pod])?;
     pods::wait_ready(REPLICAS).with_context(|| format!("deletion {round}, of {pod}"))
 }
 
@@ -259,15 +259,15 @@ fn repair(installation: &mut Installation<'_>) -> anyhow::Result<()> {
     let release = installation.release;
     release.upgrade(&["resources.requests.cpu=1000"])?;
     wait_pending(&pod_name(2))?;
-    kubectl(&["delete", "pod", &pod_name(1)])?;
-    kubectl(&["delete", "pod", &pod_name(0)])?;
+    pods::delete(&["pod", &pod_name(1)])?;
+    pods::delete(&["pod", &pod_name(0)])?;
     wait_pending(&pod_name(0))?;
     ensure!(release.upgrade(&["replicas=2"]).is_err(), "a broken cluster was scaled down");
     let reason = kubectl(&["logs", &format!("job/{NAME}-scale-down")])?;
     ensure!(reason.contains("is not ready"), "the scale-down has failed with {reason}");
     release.upgrade(&["replicas=3", "resources.requests.cpu=100m"])?;
     // Kubernetes replaces the next pod only when the last one is ready, which needs a majority.
-    kubectl(&["delete", "pods", NODE_SELECTOR])?;
+    pods::delete(&["pods", NODE_SELECTOR])?;
     pods::wait_updated(REPLICAS, 0)?;
     installation.under_load("after the repair", REPLICAS, || Ok(())).map(drop)
 }

@@ -105,7 +105,6 @@ fn main() -> Result<(), Box<dyn Error>> {
         .field_attribute(".wk.supervisor.v1.InstanceStatus.reason", "#[serde(skip)]")
         .field_attribute(".wk.supervisor.v1.Component.reason", "#[serde(skip)]")
         .field_attribute(".wk.supervisor.v1.PoolLoad.reason", "#[serde(skip)]")
-        .field_attribute(".wk.supervisor.v1.Snapshot.risks", "#[serde(skip)]")
         // Reasons are stored in the event file and the audit log.
         .type_attribute(".wk.reason.v1.Reason", SERDE_ATTRIBUTES)
         .field_attribute(".wk.supervisor.v1.EventDetails.reason", "#[serde(skip_serializing_if = \"Option::is_none\")]")

@@ -444,13 +444,6 @@ codes! {
         certificate_expired(file, date) = "证书 {file} 已于 {date} 到期，客户端会拒绝：请续期";
         certificate_not_yet_valid(file, date) =
             "证书 {file} 自 {date} 起生效，客户端会拒绝：请检查本机时钟，或在此之前使用其他证书";
-        placeholder_secret(key, variable) =
-            "{key} 是占位符或公开的示例，且会按字面使用：请设置自己的密钥，或在 {variable} 中指定包含密钥的文件";
-        open_demo(address) =
-            "任何能访问 {address} 的人都可以使用聊天演示，它会创建用户并发放令牌：请设置 demo.on: false";
-        short_retention(key, age) = "{key} 为 {age}，消息会在一小时后被删除：如确有此意，请写 1h";
-        retention_in_minutes(key, age, days) =
-            "{key} 为 {age}，消息会在一小时后被删除：m 表示分钟；如指月份请写 {days}，如确有此意请写 1h";
 
         // Events of a cluster.
         event_shards_moved(count, from, to) = "{count} 个分片已从节点 {from} 迁移到节点 {to}";

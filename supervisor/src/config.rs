@@ -215,7 +215,7 @@ impl Config {
         uid: u32,
         is_usable: impl Fn(&Path) -> bool,
     ) -> Result<Self, LoadError> {
-        let LoadedConfig { config, warnings, sources, ignored_values, overridden } = loaded_config;
+        let LoadedConfig { config, warnings, sources, ignored_values, overridden, .. } = loaded_config;
         let runtime_dir = wk_config::runtime_dir(&config, env, uid, is_usable)?;
         let programs = match env.get("WK_BIN_DIR") {
             // Resolve the path against the working folder of this process, because daemons run in another one.

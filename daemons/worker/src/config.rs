@@ -13,7 +13,7 @@ use crate::user::login;
 
 pub fn user_rules(config: &Config) -> login::Rules {
     login::Rules {
-        token_auth_on: config.requires_tokens(),
+        token_auth_on: config.token_auth_on,
         manager_uid: config.manager_uid.as_str().into(),
         manager_token: config.manager_token.expose().into(),
         token_keys: UserTokenKeys::new(config.clients.secret.iter().map(Secret::expose)),

@@ -1,13 +1,12 @@
 //! Reads the configuration. If some keys are invalid, the others are used, so that the other checks can still run.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use wk_config::{ConfigError, Env};
 use wk_ctl::config_loading::EnvFileProblem;
 use wk_os::error::error_chain;
 
-use super::finding::{Finding, Level, error, existing_ancestor, passed, warning};
+use super::finding::{Finding, error, existing_ancestor, passed, warning};
 use super::run_as::{Permission, RunAs};
 use crate::config::{Config, ConfigSource, LoadError, PublicAddr};
 
@@ -70,17 +69,9 @@ pub(super) fn load_and_check(
     (findings, Some((without_ports_of(partial_config, &skipped_keys), false)))
 }
 
-/// Reports the warnings of a start. With `--production`, the production risks among them are errors.
+/// Reports the warnings of a start.
 fn warning_findings(config: &Config) -> Vec<Finding> {
-    let is_production = config.source.production;
-    let open_demo = if is_production { config.settings.open_demo_risk() } else { None };
-    let risks: BTreeSet<String> =
-        config.settings.production_risks().iter().chain(&open_demo).map(ToString::to_string).collect();
-    let level = if is_production { Level::Error } else { Level::Warning };
-    let risk_findings =
-        risks.iter().map(|text| Finding { level, ..warning("production", text, "correct it, then check again") });
-    let others = config.warnings.iter().filter(|text| !risks.contains(*text));
-    let others = others.map(|text| warning("configuration", text, "see the key in wukongim.yaml"));
+    let others = config.warnings.iter().map(|text| warning("configuration", text, "see the key in wukongim.yaml"));
     let variables = config.env_file_problems.iter().map(|problem| {
         let advice = match problem {
             EnvFileProblem::Unreadable { .. } => "a reload misses changes in it; `wksupervisor check` as root reads it",
@@ -88,7 +79,7 @@ fn warning_findings(config: &Config) -> Vec<Finding> {
         };
         warning("variables", problem.to_string(), advice)
     });
-    others.chain(variables).chain(risk_findings).collect()
+    others.chain(variables).collect()
 }
 
 /// Leaves out the ports of refused keys, because their addresses are now only defaults.

@@ -31,7 +31,7 @@ impl Config {
         let (running, _) = wk_config::Config::from_json_lenient(running_json)?;
         let mut opened = opened_addrs(&running, &self.settings);
         opened.retain(|addr| addr.daemon == Daemon::Gateway);
-        if self.settings.requires_tokens() && !opened.is_empty() {
+        if self.settings.token_auth_on && !opened.is_empty() {
             let running_values = running.to_map();
             let mut values = parse_values(&self.json);
             for PublicAddr { key, addr, .. } in opened {
@@ -52,6 +52,7 @@ impl Config {
             sources: self.key_sources,
             ignored_values: self.ignored_problems,
             overridden: self.overridden,
+            ..LoadedConfig::default()
         };
         Self::build(&self.source, &self.env, values, rustix::process::geteuid().as_raw(), is_usable_base)
     }

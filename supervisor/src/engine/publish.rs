@@ -153,7 +153,6 @@ fn node_status(
         ranges,
         waiting_keys: config.pending_keys.clone(),
         config_refused: config.refusal_reason.clone().unwrap_or_default(),
-        risks: config.settings.production_risks().into_iter().map(Into::into).collect(),
         left_out: config.ignored_problems.iter().map(wk_config::Problem::to_ignored_warning).collect(),
         ..Default::default()
     }

@@ -197,9 +197,9 @@ pub(super) fn stale_settings(
 
 /// Whether the configuration requires tokens, and a user worker may still accept logins without them.
 pub(super) fn awaits_token_check(config: &Config, table: &ProcessTable) -> bool {
-    config.settings.requires_tokens()
+    config.settings.token_auth_on
         && stale_settings(config, table).iter().any(|(name, settings)| {
-            name.daemon == Daemon::Worker(Pool::User) && settings.as_ref().is_none_or(|s| !s.requires_tokens())
+            name.daemon == Daemon::Worker(Pool::User) && settings.as_ref().is_none_or(|s| !s.token_auth_on)
         })
 }
 

@@ -26,8 +26,6 @@ pub struct Config {
     pub messages_per_second: u32,
     /// `mode: release`: the docs page returns 403.
     pub is_release_mode: bool,
-    /// Settings that are unsafe in production.
-    pub risks: Vec<wk_proto::Reason>,
     /// `external.tcpAddr`.
     pub tcp_addr: String,
     /// `external.wsAddr`.
@@ -166,7 +164,6 @@ impl Config {
             allowed_origins: config.allowed_origins.clone(),
             messages_per_second: config.limits.messages_per_second,
             is_release_mode: config.mode == wk_config::Mode::Release,
-            risks: config.production_risks().into_iter().map(Into::into).collect(),
             tcp_addr,
             ws_addr,
             wss_addr,

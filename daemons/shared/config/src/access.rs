@@ -3,24 +3,19 @@
 use wk_types::visitors::Visitors;
 
 use crate::load::KeySources;
-use crate::schema::Config;
+use crate::schema::{Config, Mode};
 use crate::value::{ListenAddr, Secret};
 
 impl Config {
-    /// True when users must show a token.
-    pub fn requires_tokens(&self) -> bool {
-        self.token_auth_on && !self.stress
-    }
-
     /// Returns the address of the port for clients. `None`: it is off. If users need no token, it is always off.
     #[must_use]
     pub fn clients_addr(&self) -> Option<ListenAddr> {
-        if self.requires_tokens() { self.clients.addr } else { None }
+        if self.token_auth_on { self.clients.addr } else { None }
     }
 
     /// Returns the users who can log in without a token while other users need one.
     pub fn visitors(&self) -> Visitors {
-        let are_allowed = self.requires_tokens() && self.customer_service.visitors_on != Some(false);
+        let are_allowed = self.token_auth_on && self.customer_service.visitors_on;
         if are_allowed { Visitors::with_suffix(&self.customer_service.visitors_suffix) } else { Visitors::default() }
     }
 
@@ -40,9 +35,8 @@ impl Config {
     pub fn security_settings(&self) -> Vec<String> {
         let all = [
             ("tokenAuthOn: true", self.token_auth_on),
-            ("stress: false", !self.stress),
             ("managerToken", !self.manager_token.is_empty()),
-            ("customerService.visitorsOn: false", self.customer_service.visitors_on == Some(false)),
+            ("customerService.visitorsOn: false", !self.customer_service.visitors_on),
             ("whitelistOffOfPerson: false", !self.whitelist_off_of_person),
             ("hooks.beforeSend.url", !self.hooks.before_send.url.is_empty()),
             ("disableEncryption: false", !self.disable_encryption),
@@ -53,22 +47,18 @@ impl Config {
     }
 }
 
-/// Warns about clients that connect without a token, and about ports without TLS.
+/// Warns about what the settings open: logins without a token, the demo, and ports without a token or TLS.
 pub(crate) fn add_warnings(config: &Config, sources: &KeySources, warnings: &mut Vec<String>) {
-    warn_tokenless_clients(config, warnings);
-    warn_exposed_ports(config, sources, warnings);
-}
-
-/// Warns about an API that is open by default. In Kubernetes no published port restricts the access to it.
-pub(crate) fn warn_open_api_in_pod(config: &Config, sources: &KeySources, warnings: &mut Vec<String>) {
-    // An explicit address already has a warning.
-    if config.manager_token.is_empty() && !config.http_addr.0.ip().is_loopback() && !sources.contains_key("httpaddr") {
-        warnings.push(
-            "every pod in Kubernetes can use the HTTP API, because managerToken is empty: set it, for example with \
-             WK_MANAGERTOKEN_FILE"
-                .into(),
-        );
+    if !config.token_auth_on {
+        warnings.push("tokenAuthOn is false: clients connect without a verified token".into());
     }
+    if config.demo.on && is_exposed(&config.demo.addr) && config.mode == Mode::Release {
+        warnings.push(format!(
+            "whoever reaches {} can use the chat demo, which creates users and gives out tokens: set demo.on: false",
+            config.demo.addr
+        ));
+    }
+    warn_exposed_ports(config, sources, warnings);
 }
 
 fn warn_exposed_ports(config: &Config, sources: &KeySources, warnings: &mut Vec<String>) {
@@ -86,11 +76,8 @@ fn warn_exposed_ports(config: &Config, sources: &KeySources, warnings: &mut Vec<
             .into_iter()
             .filter_map(|(key, addr)| Some((key, addr.filter(is_exposed)?)));
     if config.manager_token.is_empty() {
-        // Warn only about addresses that were set explicitly.
-        // A default address is open only in a container, where the published ports control access.
-        let explicit = exposed.filter(|(key, _)| is_explicit(key));
         return warnings.extend(
-            explicit.map(|(key, _)| format!("{key} is reachable from other machines and managerToken is empty")),
+            exposed.map(|(key, _)| format!("{key} is reachable from other machines and managerToken is empty")),
         );
     }
     let implicit: Vec<&str> =
@@ -108,23 +95,18 @@ fn is_exposed(addr: &ListenAddr) -> bool {
     !addr.0.ip().is_loopback()
 }
 
-fn warn_tokenless_clients(config: &Config, warnings: &mut Vec<String>) {
-    if !config.token_auth_on {
-        warnings.push("tokenAuthOn is false: clients connect without a verified token".into());
-    } else if config.stress {
-        warnings.push("stress is on: clients connect without a verified token, also with tokenAuthOn".into());
-    } else if config.customer_service.visitors_on.is_none() && config.visitors() != Visitors::default() {
-        warnings.push(format!(
-            "anybody can log in without a token as a customer service visitor, with a name that ends with {}: \
-             set customerService.visitorsOn: false to prevent this, or true if it is intended",
-            config.customer_service.visitors_suffix
-        ));
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use wk_types::visitors::Visitors;
+
     use crate::{Inputs, load};
+
+    #[test]
+    fn every_user_needs_a_token_by_default() {
+        let config = load(&Inputs::default()).unwrap().config;
+        assert!(config.token_auth_on);
+        assert_eq!(config.visitors(), Visitors::default());
+    }
 
     #[test]
     fn needs_initial_password_only_without_admin_login() {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 mod alerts;
 mod endpoints;
+mod placeholder;
 mod policies;
 
 use crate::access;
@@ -11,15 +12,18 @@ use crate::backend_addr::{has_http_scheme, is_grpc_addr, is_http_url};
 use crate::events::{ALL_EVENTS, MSG_NOTIFY};
 use crate::load::KeySources;
 use crate::problem::{Problem, component_for_key};
-use crate::schema::{CLIENT_PATHS, Cluster, Config};
+use crate::schema::{CLIENT_PATHS, Cluster, Config, Mode};
 use crate::unused::UNUSED_SCHEMA_KEYS;
-use crate::value::{Network, PeerNode, Secret};
+use crate::value::{Network, PeerNode, format_human};
 
 /// Minimum length of a cluster token. A shorter one could be guessed from the proofs that nodes send. Unit: bytes.
 const CLUSTER_TOKEN_BYTES_MIN: usize = 16;
 
 /// Minimum length of a secret that signs tokens of users. Source: RFC 7518 §3.2. Unit: bytes.
 const CLIENT_SECRET_BYTES_MIN: usize = 32;
+
+/// Retention limits never delete messages that are younger than this. Source: `docs/operate/retention.md` §2.
+const RETENTION_MIN: Duration = Duration::from_secs(3600);
 
 /// A shorter `connIdleTime` causes a warning, because some SDKs ping only every two minutes.
 const IDLE_TIME_WARN_BELOW: Duration = Duration::from_secs(150);
@@ -62,8 +66,13 @@ pub(crate) fn check(config: &Config, sources: &KeySources, problems: &mut Vec<Pr
         refuse("raft.electionMin", format!("{:?}", config.raft.election_min), "less than raft.electionMax");
     }
     check_certificate(config, &mut refuse);
-    check_nodes_without_token(config, &mut refuse);
-    check_cluster_tokens(config.cluster.token.all(), &mut refuse);
+    check_cluster_tokens(&config.cluster, &mut refuse);
+    placeholder::check(config, &mut refuse);
+    check_retention_ages(config, &mut refuse);
+    if config.stress && config.token_auth_on {
+        let allowed = "false; or tokenAuthOn: false too, if anybody may log in under any name";
+        refuse("stress", "true".into(), allowed);
+    }
     let secrets = &config.clients.secret;
     if secrets.len() > 2 || secrets.iter().any(|secret| secret.expose().len() < CLIENT_SECRET_BYTES_MIN) {
         refuse(
@@ -128,7 +137,26 @@ pub(crate) fn check(config: &Config, sources: &KeySources, problems: &mut Vec<Pr
     add_warnings(config, sources, warnings);
 }
 
-fn check_cluster_tokens(tokens: &[Secret], refuse: &mut dyn FnMut(&str, String, &str)) {
+/// Refuses an age below an hour, which probably has `m` for months.
+fn check_retention_ages(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
+    if config.mode == Mode::Test {
+        return;
+    }
+    let by_type = config.retention.types.iter();
+    let by_type = by_type.map(|(kind, limits)| (format!("retention.types.{kind}.maxAge"), limits.max_age));
+    for (key, age) in by_type.chain([("retention.maxAge".to_owned(), config.retention.max_age)]) {
+        if let Some(age) = age.filter(|age| !age.0.is_zero() && age.0 < RETENTION_MIN) {
+            refuse(&key, format_human(&age.0), "at least 1h; m means minutes, and six months are 180d");
+        }
+    }
+}
+
+fn check_cluster_tokens(cluster: &Cluster, refuse: &mut dyn FnMut(&str, String, &str)) {
+    let tokens = cluster.token.all();
+    if tokens.is_empty() && (cluster.is_multi_node() || cluster.listed_nodes().any(|peer| cluster.lacks_id(peer))) {
+        let allowed = "the same secret on all nodes (`openssl rand -hex 16`), by which they authenticate each other";
+        refuse("cluster.token", String::new(), allowed);
+    }
     if tokens.iter().any(|token| token.expose().len() < CLUSTER_TOKEN_BYTES_MIN) {
         refuse("cluster.token", "***".into(), "16 characters or more, as `openssl rand -hex 16` makes them");
     }
@@ -219,12 +247,12 @@ fn check_port_conflicts(config: &Config, refuse: &mut dyn FnMut(&str, String, &s
 /// it.
 fn check_clients_port(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
     if let Some(addr) = config.clients.addr
-        && !config.requires_tokens()
+        && !config.token_auth_on
     {
         refuse(
             "clients.addr",
             addr.to_string(),
-            "tokenAuthOn: true and stress: false, because this port needs tokens to identify users; or no clients.addr",
+            "tokenAuthOn: true, because this port needs tokens to identify users; or no clients.addr",
         );
     }
     if let Some(path) = config.clients.deny.iter().find(|path| !CLIENT_PATHS.contains(&path.as_str())) {
@@ -307,28 +335,6 @@ fn warn_cluster_settings(cluster: &Cluster, warnings: &mut Vec<String>) {
             cluster.slot_group_count
         ));
     }
-    if cluster.is_multi_node() && cluster.token.is_empty() {
-        warnings.push(
-            "cluster.token is empty: every machine with the address of a node in cluster.initNodes may join and read \
-             everything"
-                .into(),
-        );
-    }
-}
-
-/// Without `cluster.token`, nodes accept each other only by the ids and addresses in `cluster.initNodes`.
-fn check_nodes_without_token(config: &Config, refuse: &mut impl FnMut(&str, String, &str)) {
-    let cluster = &config.cluster;
-    if !cluster.token.is_empty() {
-        return;
-    }
-    if cluster.listed_nodes().any(|peer| cluster.lacks_id(peer)) {
-        let allowed = "the same secret on all nodes (`openssl rand -hex 16`), because some have no fixed id";
-        refuse("cluster.token", String::new(), allowed);
-    } else if !cluster.init_nodes.is_empty() && cluster.init_nodes.iter().all(|peer| peer.id != cluster.node_id.id) {
-        let allowed = "a list with cluster.nodeId in it, or any list if cluster.token is set";
-        refuse("cluster.initNodes", "a list without this node".into(), allowed);
-    }
 }
 
 /// Warns if an `external` address belongs to another node. This happens when the file was copied from that node.
@@ -355,7 +361,7 @@ fn warn_copied_addresses(config: &Config, warnings: &mut Vec<String>) {
 /// Warns if `webhook.offlineAfter` has no effect, or is too long.
 fn warn_offline_after(config: &Config, warnings: &mut Vec<String>) {
     let Some(after) = config.webhook.offline_after.filter(|time| !time.is_zero()) else { return };
-    if !config.requires_tokens() {
+    if !config.token_auth_on {
         warnings.push(
             "no effect: webhook.offlineAfter: without tokenAuthOn, msg.offline lists every receiver at once".into(),
         );
@@ -388,7 +394,6 @@ fn add_warnings(config: &Config, sources: &KeySources, warnings: &mut Vec<String
             AUTH_RESOURCES.join(", ")
         ));
     }
-    warnings.extend(config.production_risks().iter().map(ToString::to_string));
     warn_invalid_urls(config, warnings);
     for key in UNUSED_SCHEMA_KEYS.iter().filter(|key| sources.contains_key(&key.to_ascii_lowercase())) {
         warnings.push(format!("no effect: {key}"));
@@ -397,7 +402,7 @@ fn add_warnings(config: &Config, sources: &KeySources, warnings: &mut Vec<String
         warnings.push("no effect: webhook.httpAddr: webhook.grpcAddr is set too and gets all events".into());
     }
     warn_offline_after(config, warnings);
-    if !config.clients.secret.is_empty() && !config.requires_tokens() {
+    if !config.clients.secret.is_empty() && !config.token_auth_on {
         warnings.push("no effect: clients.secret: without tokenAuthOn, clients log in without a token".into());
     }
     for event in config.webhook.focus_events.iter().filter(|event| !ALL_EVENTS.contains(&event.as_str())) {

@@ -28,7 +28,6 @@ mod paths;
 mod plausibility;
 mod pool_ranges;
 mod problem;
-mod production;
 #[cfg(test)]
 mod reference;
 mod reload;
@@ -47,7 +46,6 @@ pub use env::Env;
 pub use load::{Inputs, JsonError, LoadedConfig, load, load_file};
 pub use machine::{local_ip_for, machine_ip};
 pub use problem::{ConfigError, Problem, Source};
-pub use production::ProductionRisk;
 pub use reload::{Effect, Reload};
 pub use relocate::relocate;
 pub use runtime::{

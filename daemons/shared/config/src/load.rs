@@ -15,7 +15,7 @@ use crate::schema::Config;
 use crate::section::{Constraint, KeyVisitor, Section, item_number};
 use crate::unused::{is_in_new_section, is_original_only, is_unused};
 use crate::value::{ITEM_TERMINATOR, RawValue, Value, format_human};
-use crate::{access, check, encoding, paths, secret_file};
+use crate::{check, encoding, paths, secret_file};
 use crate::{key_hints, plausibility, pool_ranges};
 
 /// Maximum size of the file. Unit: bytes.
@@ -45,6 +45,8 @@ pub struct LoadedConfig {
     pub warnings: Vec<String>,
     /// Source of each key that was set, by its name in lower case.
     pub sources: BTreeMap<String, Source>,
+    /// Keys, in lower case, to which the file gives an empty text or list. They keep their defaults.
+    pub empty_keys: BTreeSet<String>,
     /// Values that are probably mistakes, such as a time without a unit. A start ignores them with a warning
     /// ([`Problem::to_ignored_warning`]). `check` and `reload` refuse them.
     pub ignored_values: Vec<Problem>,
@@ -126,15 +128,14 @@ pub fn load(inputs: &Inputs<'_>) -> Result<LoadedConfig, ConfigError> {
     pool_ranges::resolve(&mut config.workers, &mut loader.sources, &mut loader.problems, &mut loader.warnings);
     check::clear_unused_bad_urls(&mut config, &mut loader.warnings);
     check::check(&config, &loader.sources, &mut loader.problems, &mut loader.warnings);
-    if inputs.env.is_kubernetes() {
-        access::warn_open_api_in_pod(&config, &loader.sources, &mut loader.warnings);
-    }
     // Drop all problems of keys that are treated as not set, such as a duplicate, or a default that conflicts with
     // other values.
     loader.problems.retain(|problem| !loader.ignored_keys.contains(&problem.key.to_ascii_lowercase()));
     if loader.problems.is_empty() {
+        let empty_entries = loader.entries.iter().filter(|(_, entry)| entry.raw.to_text().is_empty());
+        let empty_keys = empty_entries.map(|(key, _)| key.clone()).collect();
         let Loader { warnings, sources, ignored_values, overridden, .. } = loader;
-        Ok(LoadedConfig { config, warnings, sources, ignored_values, overridden })
+        Ok(LoadedConfig { config, warnings, sources, empty_keys, ignored_values, overridden })
     } else {
         loader.problems.append(&mut loader.ignored_values);
         Err(ConfigError { problems: loader.problems })

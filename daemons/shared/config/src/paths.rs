@@ -33,51 +33,42 @@ pub(crate) fn resolve(
     if let Some(logs) = absolute_path(&config.logger.dir, home, None) {
         config.logger.dir = logs;
     }
-    // Without a token the API listens only on loopback (docs/reference/configuration.md §3).
-    // In a container nothing outside could reach it then, so it listens on all addresses, and the published ports
-    // control access.
-    let in_container = env.get("WK_CONTAINER").is_some_and(|v| !v.is_empty());
-    let is_public = !config.https_only && (!config.manager_token.is_empty() || in_container);
+    resolve_access(config, sources, warnings);
+    if is_from_original && !sources.contains_key("httpaddr") {
+        warnings.extend(config.local_api_warning());
+    }
+}
+
+/// Sets the defaults that decide who reaches the node (docs/reference/configuration.md §3).
+fn resolve_access(config: &mut Config, sources: &KeySources, warnings: &mut Vec<String>) {
+    let is_public = !config.https_only && !config.manager_token.is_empty();
+    for (key, addr) in [("httpaddr", &mut config.http_addr), ("manager.addr", &mut config.manager.addr)] {
+        if is_public && !sources.contains_key(key) {
+            *addr = ListenAddr::any(addr.port());
+        }
+    }
     // COMPAT: the first release had no demo, but its example file set `demo.on` and `demo.addr` to these values.
     // If a file still has them, they count as not set.
     let is_example_demo = config.demo.on && config.demo.addr == ListenAddr::any(5172);
     let is_old_example = is_example_demo && sources.contains_key("demo.on") && !sources.contains_key("demo.kill");
     if is_old_example {
+        config.demo.addr = ListenAddr::local(5172);
         warnings.push(
             "the chat demo is closed to other machines, because its settings come from an old example: demo.kill: \
              false opens it"
                 .into(),
         );
     }
-    let is_explicit = |key: &str| sources.contains_key(key) && !(is_old_example && key.starts_with("demo."));
-    let addresses = [
-        ("httpaddr", &mut config.http_addr),
-        ("manager.addr", &mut config.manager.addr),
-        ("demo.addr", &mut config.demo.addr),
-    ];
-    for (key, addr) in addresses {
-        if !is_explicit(key) {
-            *addr = if is_public { ListenAddr::any(addr.port()) } else { ListenAddr::local(addr.port()) };
-        }
-    }
-    if (is_from_original || is_old_example) && !is_explicit("httpaddr") {
-        warnings.extend(config.local_api_warning());
-    }
     // The demo gives tokens to anonymous visitors.
-    config.demo.on &= is_explicit("demo.on") || config.mode != Mode::Release && !config.token_auth_on;
-    // Do not warn in a container whose configuration does not mention the demo, because only published ports can be
-    // reached. That is not so in Kubernetes. In release mode, the warning is one of the production risks.
-    let is_demo_explicit = is_explicit("demo.on") || is_explicit("demo.addr");
-    if config.open_demo_risk().is_some()
-        && config.mode != Mode::Release
-        && !is_explicit("demo.kill")
-        && (is_demo_explicit || !in_container || env.is_kubernetes())
-    {
-        warnings.push(format!(
-            "whoever reaches {} can use the chat demo, which gives out tokens: set demo.on: false to close it, \
-             or demo.kill: false to keep it",
-            config.demo.addr
-        ));
+    if config.mode == Mode::Release && (is_old_example || !sources.contains_key("demo.on")) {
+        config.demo.on = false;
+    }
+    if !config.token_auth_on && !sources.contains_key("customerservice.visitorson") {
+        config.customer_service.visitors_on = true;
+    }
+    // UNTIL 0.9: with an empty list, a gateway of 0.7 trusts every proxy.
+    if config.proxy_protocol.trusted.is_empty() {
+        config.proxy_protocol.trusted = vec!["127.0.0.0/8".into(), "::1".into()];
     }
 }
 
@@ -342,62 +333,30 @@ mod tests {
         };
         assert_eq!((demo(""), demo(old)), ((true, true), (true, true)));
         assert_eq!(demo(&format!("{old}  kill: false\n")), (true, false));
-        for strict in ["mode: release\n", "tokenAuthOn: true\n"] {
-            assert!(!demo(strict).0, "{strict}");
-            assert!(!demo(&format!("{strict}{old}")).0, "{strict}");
-            assert!(demo(&format!("{strict}demo: {{on: true}}\n")).0, "{strict}");
+        assert_eq!(demo("managerToken: t\n"), (true, true));
+        assert_eq!(demo("demo: {addr: 0.0.0.0:5172}\n"), (true, false));
+        assert!(!demo("mode: release\n").0);
+        assert!(!demo(&format!("mode: release\n{old}")).0);
+        assert!(demo("mode: release\ndemo: {on: true}\n").0);
+    }
+
+    #[test]
+    fn container_widens_no_address() {
+        let env = Env::from_pairs([("WK_CONTAINER", "1")]);
+        let config = load(&Inputs { env, ..Inputs::default() }).unwrap().config;
+        for addr in [config.http_addr, config.manager.addr, config.demo.addr] {
+            assert!(addr.0.ip().is_loopback(), "{addr}");
         }
     }
 
     #[test]
-    fn public_demo_warning_says_how_to_close_it() {
-        let demo_warnings = |demo: &str| {
-            let loaded = load_in("/srv/im", &format!("mode: release\ndemo: {{{demo}}}\n"));
-            (
-                loaded.config.demo.on,
-                loaded.warnings.into_iter().filter(|warning| warning.contains("chat demo")).collect::<Vec<_>>(),
-            )
-        };
-        let (on, warnings) = demo_warnings("on: true, addr: 0.0.0.0:5173");
-        assert!(on, "{warnings:?}");
-        assert!(
-            matches!(warnings.as_slice(),
-                [warning] if warning.contains("0.0.0.0:5173") && warning.contains("demo.on: false")),
-            "{warnings:?}"
-        );
-        let (on, warnings) = demo_warnings("on: true, addr: 0.0.0.0:5172");
-        assert!(!on, "{warnings:?}");
-        assert!(
-            matches!(warnings.as_slice(), [warning] if warning.contains("demo.kill: false opens it")),
-            "{warnings:?}"
-        );
-        for explicit in ["on: true, addr: 127.0.0.1:5173", "addr: 0.0.0.0:5173"] {
-            assert_eq!(demo_warnings(explicit).1, [""; 0], "{explicit}");
-        }
+    fn public_demo_in_release_mode_gets_a_warning() {
         let warns = |text: &str| load_in("/srv/im", text).warnings.iter().any(|warning| warning.contains("chat demo"));
-        assert!(warns("managerToken: t\n"), "its default address is then open");
-        assert!(!warns("managerToken: t\ndemo: {kill: false}\n"), "confirmed, and not in release mode");
-        assert!(warns("managerToken: t\nmode: release\ndemo: {on: true}\n"));
-        assert!(!warns("managerToken: t\nmode: release\n"));
-        assert!(!warns(""));
+        assert!(warns("mode: release\ndemo: {on: true, addr: 0.0.0.0:5173}\n"));
+        assert!(warns("demo: {on: true, addr: 0.0.0.0:5172}\n"), "the old example");
+        assert!(!warns("mode: release\ndemo: {addr: 0.0.0.0:5173}\n"));
         assert!(!warns("mode: release\ndemo: {on: true}\n"));
-    }
-
-    /// The example file for the second node of the original.
-    #[test]
-    fn original_second_node_example_warns_about_demo() {
-        let loaded = load_in(
-            "/srv/im",
-            "mode: \"release\"\naddr: \"tcp://0.0.0.0:5120\"\nhttpAddr: \"0.0.0.0:5002\"\n\
-             rootDir: \"./wukongimdata/2\"\nstress: true\n\
-             demo:\n  on: true\n  addr: \"0.0.0.0:5173\"  \ncluster:\n  nodeId: 2\n  \
-             apiUrl: \"http://127.0.0.1:5002\"\nauth:\n  kind: 'jwt'\n",
-        );
-        assert!(
-            loaded.warnings.iter().any(|warning| warning.contains("whoever reaches 0.0.0.0:5173")),
-            "{:?}",
-            loaded.warnings
-        );
+        assert!(!warns("managerToken: t\n"));
     }
 
     /// With systemd the working folder is `/`.

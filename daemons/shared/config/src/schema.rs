@@ -55,7 +55,7 @@ const fn hours(n: u64) -> Duration {
 }
 
 named_enum! {
-    /// Mode of the node. It sets the log level, and `release` hides the API pages.
+    /// Mode of the node. It sets the log level, and `release` hides the API pages and the demo.
     Mode {
         /// Logs at debug level.
         #[default]
@@ -72,14 +72,15 @@ named_enum! {
 section! {
     /// Keys outside the sections.
     Config {
-        /// `debug` and `test` log at debug level, `release` and `bench` at info level. `release` hides the API pages.
+        /// `debug` and `test` log at debug level, `release` and `bench` at info level. `release` hides the API pages
+        /// and the demo.
         mode: Mode = Mode::Debug, "mode" => restart(ALL);
         /// Base folder for data, logs and generated secrets.
         root_dir: String = "~/wukongim".into(), "rootDir" => pinned(ALL);
         /// Data folder; not set: `<rootDir>/data`. `--data DIR` overrides it.
         data_dir: String = String::new(), "dataDir" => pinned(ALL);
         /// Address of the backend API. If it is not set, the API listens only on loopback, or on all addresses if there
-        /// is a `managerToken` or the node runs in a container.
+        /// is a `managerToken`. A container needs one of the two.
         http_addr: ListenAddr = ListenAddr::local(5001), "httpAddr" => restart(API);
         /// TCP address for clients.
         addr: ListenAddr = ListenAddr::any(5100), "addr" => restart(CLUSTER | GATEWAY | API);
@@ -91,11 +92,11 @@ section! {
         tls_addr: Option<ListenAddr> = None, "tlsAddr" => restart(CLUSTER | GATEWAY | API);
         /// Address of the backend API with TLS, in addition to `httpAddr`.
         https_addr: Option<ListenAddr> = None, "httpsAddr" => restart(API);
-        /// True: backend API, manager and demo listen only on loopback unless their address is set, so other machines
-        /// must use `httpsAddr`.
+        /// True: backend API and manager listen only on loopback unless their address is set, so other machines must
+        /// use `httpsAddr`.
         https_only: bool = false, "httpsOnly" => restart(CLUSTER | API);
-        /// True: a client needs a token to log in.
-        token_auth_on: bool = false, "tokenAuthOn" => restart(CLUSTER | GATEWAY | API | USER);
+        /// True: a client needs a token to log in. False: anybody can log in under any name.
+        token_auth_on: bool = true, "tokenAuthOn" => restart(CLUSTER | GATEWAY | API | USER);
         /// If set, the backend API requires it in the header `token`, and the routes of the manager port accept it
         /// there. It is also the token with which `managerUID` connects as a client.
         manager_token: Secret = Secret::default(), "managerToken" => restart(CLUSTER | API | WORKERS);
@@ -114,7 +115,8 @@ section! {
         disable_cmd_message_sync: bool = false, "disableCMDMessageSync" => restart(ALL);
         /// A connection without data for this long is closed.
         conn_idle_time: Duration = secs(180), "connIdleTime", secs(1)..=hours(24) => restart(GATEWAY);
-        /// True: tokens are not checked, even with `tokenAuthOn`.
+        /// No effect, except that `/varz/setting` returns the value. In the original it turns off the check of tokens,
+        /// so true is refused unless `tokenAuthOn` is false.
         stress: bool = false, "stress" => restart(ALL);
         /// No effect: there are no profiling routes. It is accepted so that files of the original load.
         pprof_on: bool = false, "pprofOn" => restart(ALL);
@@ -240,10 +242,10 @@ section! {
 section! {
     /// Demo page.
     Demo {
-        /// True: the node serves the demo. The default is false with `mode: release` or `tokenAuthOn`, because
-        /// anonymous visitors can create users in the demo.
+        /// True: the node serves the demo. The default is false with `mode: release`, because anonymous visitors can
+        /// create users in the demo.
         on: bool = true, "on" => restart(API);
-        /// Address of the demo. The default changes like that of `httpAddr`.
+        /// Address of the demo.
         addr: ListenAddr = ListenAddr::local(5172), "addr" => restart(API);
         /// True: visitors can kill workers, to see that the chat continues.
         kill: bool = false, "kill" => restart(API);
@@ -353,9 +355,9 @@ section! {
     CustomerService {
         /// A user whose uid ends with this suffix is a visitor.
         visitors_suffix: String = "___vstr".into(), "visitorsSuffix" => restart(GATEWAY | API | USER);
-        /// False: every user needs a token. Not set or true: a visitor can log in without a token, until a token is set
-        /// for that visitor.
-        visitors_on: Option<bool> = None, "visitorsOn" => restart(CLUSTER | GATEWAY | API | USER);
+        /// True: a visitor can log in without a token, until a token is set for that visitor. The default is true only
+        /// with `tokenAuthOn: false`, where nobody needs a token.
+        visitors_on: bool = false, "visitorsOn" => restart(CLUSTER | GATEWAY | API | USER);
     }
 }
 

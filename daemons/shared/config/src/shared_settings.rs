@@ -84,11 +84,11 @@ const REPLAY_FOR_DEFAULT: Duration = Duration::from_secs(3600);
 
 impl Config {
     /// Returns a *fingerprint* for each setting that must be equal on all nodes: a one-byte hash of its value, or 0 for
-    /// the default. See [`differing_settings`].
+    /// its baseline, which is mostly the default. See [`differing_settings`].
     ///
     /// A fingerprint has only one byte because values may be secrets: one in 255 wrong guesses has the same
     /// fingerprint, so a fingerprint cannot confirm a guess. The cost is that two different values look equal in one of
-    /// 255 cases. A difference from the default is always detected.
+    /// 255 cases. A difference from the baseline is always detected.
     pub fn fingerprints(&self) -> Vec<u8> {
         let mut actual = self.normalized().to_map();
         actual.retain(|path, value| {
@@ -96,8 +96,16 @@ impl Config {
             let is_ignored = path.ends_with(".concurrency") || path.ends_with(".mutedUids") && value == "false";
             !(path.starts_with("webhook.endpoints.") && is_ignored)
         });
-        let defaults = Self::default().normalized().to_map();
+        let defaults = Self::fingerprint_baseline().normalized().to_map();
         SHARED_KEYS.iter().map(|key| fingerprint(&values_under(&actual, key), &values_under(&defaults, key))).collect()
+    }
+
+    /// Returns the values that have the fingerprint 0. Nodes of different releases compare fingerprints, so these
+    /// values stay when a default changes.
+    fn fingerprint_baseline() -> Self {
+        let mut config = Self { token_auth_on: false, ..Self::default() };
+        config.customer_service.visitors_on = true;
+        config
     }
 
     /// Returns an equivalent configuration in a normal form.
@@ -123,7 +131,6 @@ impl Config {
         if config.hooks.before_send.url.is_empty() {
             config.hooks.before_send = BeforeSend::default();
         }
-        config.customer_service.visitors_on = config.customer_service.visitors_on.filter(|on| !on);
         let retention = &mut config.retention;
         retention.max_age = retention.max_age.filter(|age| !age.0.is_zero());
         retention.max_count = retention.max_count.filter(|count| count.0 > 0);
@@ -133,7 +140,7 @@ impl Config {
     }
 }
 
-/// Returns 0 for the default, and else a hash from 1 to 255.
+/// Returns 0 for the baseline, and else a hash from 1 to 255.
 fn fingerprint(text: &str, default: &str) -> u8 {
     if text == default { 0 } else { u8::try_from(mix(fnv1a64(text.as_bytes())) % 255 + 1).unwrap_or(u8::MAX) }
 }
@@ -187,8 +194,8 @@ mod tests {
 
     #[test]
     fn reports_keys_that_differ() {
-        let first = "tokenAuthOn: true\nmanagerToken: secret\nwebhook:\n  httpAddr: http://backend/im\n  \
-            endpoints:\n    - {name: a, url: 'http://a'}\n";
+        let first = "tokenAuthOn: false\ncustomerService: {visitorsOn: false}\nmanagerToken: secret\n\
+            webhook:\n  httpAddr: http://backend/im\n  endpoints:\n    - {name: a, url: 'http://a'}\n";
         assert_eq!(
             differing_settings(&fingerprints(first), &fingerprints("")),
             ["tokenAuthOn", "managerToken", "webhook.httpAddr", "webhook.endpoints"]
@@ -207,7 +214,8 @@ mod tests {
 
     #[test]
     fn endpoints_keep_the_fingerprint_of_release_0_5() {
-        let text = "webhook: {endpoints: [{name: a, url: 'http://a', batch: true}, {name: b, url: 'http://b'}]}";
+        let text = "tokenAuthOn: false\n\
+            webhook: {endpoints: [{name: a, url: 'http://a', batch: true}, {name: b, url: 'http://b'}]}";
         let mut released = vec![0; 55];
         released[24] = 91;
         assert_eq!(fingerprints(text)[..55], released);
@@ -216,10 +224,22 @@ mod tests {
     }
 
     #[test]
+    fn tokens_and_visitors_keep_the_fingerprints_of_release_0_7() {
+        let is_baseline = |text: &str| {
+            let fingerprints = fingerprints(text);
+            [fingerprints[0], fingerprints[9]].map(|fingerprint| fingerprint == 0)
+        };
+        assert_eq!(fingerprints("tokenAuthOn: false"), vec![0; SHARED_KEYS.len()]);
+        assert_eq!(is_baseline("tokenAuthOn: true\ncustomerService: {visitorsOn: true}"), [false, true]);
+        assert_eq!(is_baseline("tokenAuthOn: false\ncustomerService: {visitorsOn: false}"), [true, false]);
+        assert_eq!(is_baseline(""), [false, false]);
+    }
+
+    #[test]
     fn node_local_settings_are_ignored() {
         let local_only = "rootDir: /data\naddr: 0.0.0.0:6100\nexternal: {ip: 1.2.3.4}\ncluster: {nodeId: 7}\n\
             workers: {user: 4}\nlogger: {level: 1}\n";
-        assert_eq!(fingerprints(local_only), vec![0; SHARED_KEYS.len()]);
+        assert_eq!(fingerprints(local_only), fingerprints(""));
     }
 
     #[test]
@@ -236,7 +256,7 @@ mod tests {
                  7d}]}",
                 "webhook: {endpoints: [{name: b, url: 'http://b'}, {name: a, url: 'http://a'}]}",
             ),
-            ("customerService: {visitorsOn: true}\nretention: {maxAge: 0, maxCount: 0}", ""),
+            ("customerService: {visitorsOn: false}\nretention: {maxAge: 0, maxCount: 0}", ""),
             ("hooks: {beforeSend: {timeout: 2s}}\nplugin: {order: DESC}", ""),
         ] {
             assert_eq!(

@@ -65,7 +65,6 @@ impl Reporter {
             incomplete: processes.contains(&None),
             processes: processes.into_iter().flatten().collect(),
             status: status.map(Response::into_inner),
-            risks: self.config.risks.clone(),
             explanation: explanation.map(Response::into_inner),
             events,
         }

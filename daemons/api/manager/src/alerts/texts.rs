@@ -63,7 +63,7 @@ impl Lang {
             Some(ProblemKey::PendingSettings) => self.settings_applied().to_owned(),
             Some(ProblemKey::TokenAuthDisabled) => self.token_auth_enabled().to_owned(),
             // A key of another release, or one without alerts.
-            None | Some(ProblemKey::PendingRestart | ProblemKey::UnsafeSetting) => return problem.title.clone(),
+            None | Some(ProblemKey::PendingRestart) => return problem.title.clone(),
         };
         if node == local_node { text } else { self.node_problem(node, text) }
     }

@@ -206,7 +206,7 @@ fn disk_issues(t: Lang, sample: &HealthSample, is_cluster: bool) -> Vec<Issue> {
     issues
 }
 
-pub(crate) fn settings_issue(t: Lang, key: ProblemKey, is_urgent: bool, title: String, text: String) -> Issue {
+fn settings_issue(t: Lang, key: ProblemKey, is_urgent: bool, title: String, text: String) -> Issue {
     Issue { key, node: 0, is_urgent, title, text, href: path(&["settings"]), link_text: t.see_settings() }
 }
 

@@ -28,7 +28,6 @@ pub enum ProblemKey {
     PendingSettings,
     PendingRestart,
     TokenAuthDisabled,
-    UnsafeSetting,
 }
 
 impl ProblemKey {
@@ -53,7 +52,6 @@ impl ProblemKey {
             "configuration" => Self::ConfigRefused,
             "settings" => Self::PendingSettings,
             "news" => Self::PendingRestart,
-            "unsafe setting" => Self::UnsafeSetting,
             "logins" => Self::TokenAuthDisabled,
             _ => named("process ", Self::Process)
                 .or_else(|| named("webhook ", Self::WebhookLag))
@@ -105,7 +103,6 @@ impl fmt::Display for ProblemKey {
             Self::PendingSettings => "settings",
             Self::PendingRestart => "news",
             Self::TokenAuthDisabled => "logins",
-            Self::UnsafeSetting => "unsafe setting",
         })
     }
 }

@@ -1,11 +1,10 @@
-//! The list of problems that the overview and `wkctl status` show. It has the issues that cause alerts, and also unsafe
-//! settings and the warnings of the other nodes' supervisors. Does no I/O.
+//! The list of problems that the overview and `wkctl status` show. It has the issues that cause alerts, and also the
+//! warnings of the other nodes' supervisors. Does no I/O.
 
-use wk_proto::Reason;
 use wk_proto::cluster::v1::NodesReply;
 use wk_proto::supervisor::v1::Snapshot;
 
-use super::issues::{Issue, collect_issues, config_issues, node_issue_href, process_issue, settings_issue};
+use super::issues::{Issue, collect_issues, config_issues, node_issue_href, process_issue};
 use super::state_cache::{HealthSample, NodeHealth};
 use crate::lang::Lang;
 use crate::names::path;
@@ -45,15 +44,6 @@ pub(crate) fn list_all(
             for mut issue in remote_issues(t, report, sample.now_ms) {
                 assign(&mut issue, report.node);
                 push_new(&mut issues, issue);
-            }
-        }
-        for risk in &report.risks {
-            let mut issue = risk_issue(t, risk);
-            if !sample.reports.iter().all(|other| other.risks.contains(risk)) {
-                assign(&mut issue, report.node);
-            }
-            if !issues.contains(&issue) {
-                issues.push(issue);
             }
         }
     }
@@ -101,12 +91,9 @@ fn remote_issues(t: Lang, report: &NodeHealth, now_ms: i64) -> Vec<Issue> {
         .collect()
 }
 
-fn risk_issue(t: Lang, risk: &Reason) -> Issue {
-    settings_issue(t, ProblemKey::UnsafeSetting, false, t.unsafe_setting().into(), t.reason(risk))
-}
-
 #[cfg(test)]
 mod tests {
+    use wk_proto::Reason;
     use wk_proto::cluster::v1::NodeState;
     use wk_proto::node::v1::State;
     use wk_proto::reasons;
@@ -148,17 +135,5 @@ mod tests {
         );
         assert_eq!(list(Lang::Chinese, Some(&stopped))[2].text, "证书 a.pem 将于 2027-01-02 到期：请续期");
         assert!(list(Lang::English, None)[0].text.ends_with("run wkctl status on 10.0.0.1."));
-    }
-
-    #[test]
-    fn unsafe_setting_of_all_nodes_is_listed_once_and_causes_no_alert() {
-        let report = |node, risks| NodeHealth { node, risks, ..NodeHealth::default() };
-        let reports = vec![report(1, vec!["token".into()]), report(2, vec!["token".into(), "demo".into()])];
-        let status = Snapshot::default();
-        let sample = HealthSample { reports, ..HealthSample::default() };
-        let issues = list_all(Lang::English, 1, Some(&status), &sample, Some(&two_nodes()));
-        let found: Vec<_> = issues.iter().map(|issue| (issue.node, issue.text.as_str())).collect();
-        assert_eq!(found, [(0, "token"), (2, "demo")]);
-        assert_eq!(collect_issues(Lang::English, Some(&status), &sample, Some(&two_nodes())), []);
     }
 }

@@ -72,8 +72,6 @@ pub(crate) struct NodeHealth {
     pub(crate) node: u32,
     /// `None`: the node has no supervisor, or it did not answer.
     pub(crate) status: Option<Snapshot>,
-    /// Settings that are unsafe in production.
-    pub(crate) risks: Vec<Reason>,
     /// Keys that are off, although a request has needed them.
     pub(crate) needed_keys: Vec<NeededKey>,
     /// A process has recently lost webhook events.
@@ -363,7 +361,6 @@ async fn fetch_reports(sources: &Sources) -> Option<Vec<NodeHealth>> {
         free_bytes: metric_sum(&report, DISK_FREE_METRIC).filter(|bytes| *bytes > 0),
         needed_keys: needed_keys(&report),
         has_lost_events: has_lost_events(&report),
-        risks: report.status.as_ref().map_or(report.risks, |status| status.risks.clone()),
         status: report.status,
     });
     Some(reports.collect())

@@ -61,7 +61,6 @@ texts! {
     token_auth_disabled = "Anybody can sign in as anybody", "任何人都能以任何身份登录";
     token_auth_disabled_text = "tokenAuthOn is off although mode is release: clients need no token.",
         "mode 为 release，但 tokenAuthOn 已关闭：客户端无需令牌。";
-    unsafe_setting = "A setting is unsafe in production", "有设置不适合生产环境";
     expire_ignored = "Messages with expire are not deleted", "带 expire 的消息不会被删除";
     expire_ignored_text(key) =
         "To delete them, set {key}: true on every node, and run wkctl reload --apply. This also deletes the expired \

@@ -37,8 +37,7 @@ section! {
         /// Members of an existing cluster through which this node joins.
         seed: Vec<PeerNode> = Vec::new(), "seed" => restart(ALL);
         /// Secret by which nodes authenticate each other. It has at least 16 characters and is the same on all nodes.
-        /// Not set: only the nodes of `initNodes` can join. To change the token, give a list of two: the node sends the
-        /// first and accepts both.
+        /// Several nodes need it. To change the token, give a list of two: the node sends the first and accepts both.
         token: ClusterTokens = ClusterTokens::default(), "token" => restart(ALL);
         /// No effect: every node keeps replicas. The values `replica` and `proxy` are accepted so that files of the
         /// original load.
@@ -222,8 +221,8 @@ section! {
         /// `auto`: a header is accepted from trusted addresses, but not required. `required`: connections without one
         /// are closed. `off`: none is expected.
         mode: ProxyMode = ProxyMode::Auto, "mode" => restart(GATEWAY | API);
-        /// Addresses or networks (CIDR) of the proxies whose PROXY header and `X-Forwarded-For` header are trusted; not
-        /// set: all.
+        /// Addresses or networks (CIDR) of the proxies whose PROXY header and `X-Forwarded-For` header are trusted.
+        /// This machine is always trusted.
         trusted: Vec<String> = Vec::new(), "trusted" => restart(GATEWAY | API);
     }
 }

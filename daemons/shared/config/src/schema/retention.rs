@@ -9,7 +9,7 @@ use crate::value::{ByteSize, KeepZero};
 section! {
     /// Limits for stored messages; not set, or 0: no limit. The oldest messages are deleted first.
     Retention {
-        /// Messages of a channel are deleted at this age.
+        /// Messages of a channel are deleted at this age. Less than an hour needs `mode: test`.
         max_age: Option<KeepZero<Duration>> = None, "maxAge", KeepZero(secs(1))..=KeepZero(TIME_MAX)
             => restart(CLUSTER | API);
         /// Maximum number of messages in a channel.

@@ -17,7 +17,6 @@ use tokio_util::sync::CancellationToken;
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::LogRateLimiter;
 use wk_types::ChannelKey;
-use wk_types::features::LEVEL_COUNTS;
 
 use super::readers;
 use crate::dto::{Reaction, ReactionTotal};
@@ -121,10 +120,6 @@ impl Announcer<'_> {
         channel: &'c ChannelKey,
         bounds: Option<SeqBounds>,
     ) -> Result<Option<(Vec<(Audience<'c>, Value)>, u64)>, NodeError> {
-        // UNTIL 0.8: a node of 0.6 has no totals, cannot leave out members, and deletes chats without this process.
-        if self.node.status().feature_level < LEVEL_COUNTS {
-            return Ok(None);
-        }
         let Some(changes) = self.find_changes(channel, bounds).await? else { return Ok(None) };
         let message_seqs: BTreeSet<u64> = changes.rows.iter().map(|row| row.message_seq).collect();
         let Some(&oldest_seq) = message_seqs.first() else { return Ok(None) };

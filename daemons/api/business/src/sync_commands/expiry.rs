@@ -18,7 +18,6 @@ use wk_os::clock::millis;
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::{LogRateLimiter, OkOrReport as _};
 use wk_types::ChannelKey;
-use wk_types::features::LEVEL_COUNTS;
 
 use super::notifier::Notifier;
 use super::{Audience, SyncCommand};
@@ -111,11 +110,6 @@ impl Announcer<'_> {
 
     async fn save_cursor(&self, group: u32, position: &mut Position) {
         let Some(index) = position.index_to_save() else { return };
-        // UNTIL 0.8: after a rollback to 0.6 nobody would move the cursor, and the journal would grow without end.
-        if self.node.status().feature_level < LEVEL_COUNTS {
-            position.has_sent = false;
-            return;
-        }
         let cursor = pb::Cursor { consumer: CONSUMER.to_owned(), group, bucket: WHOLE_GROUP, index, remove: false };
         match self.node.call(pb::SaveCursorsRequest { cursors: vec![cursor], owner: None }).await {
             Ok(_) => {

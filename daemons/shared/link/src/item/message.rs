@@ -195,7 +195,6 @@ impl Deliver<'_> {
     /// Like [`Self::EDIT_COMMAND_PREFIX`], for the command about changed reactions. All connections get it.
     pub const REACTION_COMMAND_PREFIX: &'static str = "wk.reaction.";
     /// Like [`Self::REACTION_COMMAND_PREFIX`], for the command about expired messages. Hooks are not asked about it.
-    /// UNTIL 0.8: it begins with that prefix, so that a push worker of 0.6 reports no offline receivers.
     pub const EXPIRY_COMMAND_PREFIX: &'static str = "wk.reaction.expiry.";
 }
 

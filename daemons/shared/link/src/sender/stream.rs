@@ -88,7 +88,6 @@ async fn open_stream(
         receiver_incarnation: row.incarnation,
         first_position: link.outbox.lock().first_position(),
         node: if link.addr.is_local() { 0 } else { shared.table.get().node_id.0.into() },
-        reads_refusals: shared.hooks.on_refused.is_some(),
     };
     let mut opening = pin!(dial::open(&row.link_socket, hello));
     loop {

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use wk_config::{Network, OnSendTimeout, ParseNetworkError, Reactor};
+use wk_link::TokenPolicy;
 use wk_os::clock::millis;
 use wk_types::visitors::Visitors;
 use wk_types::{Incarnation, JsonDialect, NodeId};
@@ -25,16 +26,15 @@ pub struct Settings {
     pub incarnation: Incarnation,
     /// Whether PROXY headers are accepted.
     pub proxy_mode: ProxyMode,
-    /// Peers that may send PROXY headers and `X-Forwarded-For`. If empty, all peers may, as in the original server
-    /// (client.md §2.4). Addresses from these headers are only displayed. The limit of connections per address uses the
-    /// address of the socket.
+    /// Peers besides this machine whose PROXY headers and forwarding headers are believed (client.md §2.4). Addresses
+    /// from these headers are only displayed. The limit of connections per address uses the address of the socket.
     pub trusted_proxies: Arc<[Network]>,
     /// JSON-RPC is allowed.
     pub json_rpc_enabled: bool,
     /// Dialect of the connections whose URL names none.
     pub json_dialect: JsonDialect,
-    /// Users who can log in without a token. If they do, they cannot subscribe to data channels.
-    pub visitors: Visitors,
+    /// Which logins need a token. Visitors without one cannot subscribe to data channels.
+    pub token_policy: TokenPolicy,
     /// Longest pause between received bytes before the CONNECT is complete. Unit: ms.
     pub first_bytes_timeout_ms: u64,
     /// Longest time between CONNECT and CONNACK. Unit: ms.
@@ -106,7 +106,11 @@ impl Settings {
                 wk_config::JsonRpcDialect::V2 => JsonDialect::V2,
                 wk_config::JsonRpcDialect::V3 => JsonDialect::V3,
             },
-            visitors: config.visitors(),
+            token_policy: TokenPolicy {
+                token_auth_on: config.token_auth_on,
+                visitors_on: config.customer_service.visitors_on,
+                visitors: Visitors::with_suffix(&config.customer_service.visitors_suffix),
+            },
             handshake_timeout_ms: millis(limits.handshake_timeout),
             idle_timeout_ms: millis(config.conn_idle_time),
             ping_after_ms: millis(config.gateway.ping_after),
@@ -125,7 +129,7 @@ impl Settings {
 
     /// True when PROXY headers and forwarding headers of this peer are trusted.
     pub fn is_trusted_proxy(&self, peer: IpAddr) -> bool {
-        self.trusted_proxies.is_empty() || self.trusted_proxies.iter().any(|network| network.contains(peer))
+        Network::is_trusted_proxy(&self.trusted_proxies, peer)
     }
 }
 
@@ -140,7 +144,7 @@ impl Default for Settings {
             trusted_proxies: Arc::from([]),
             json_rpc_enabled: true,
             json_dialect: JsonDialect::V2,
-            visitors: Visitors::default(),
+            token_policy: TokenPolicy::default(),
             first_bytes_timeout_ms: millis(limits::FIRST_BYTES_TIMEOUT),
             login_timeout_ms: millis(limits::LOGIN_TIMEOUT),
             handshake_timeout_ms: millis(limits::HANDSHAKE_TIMEOUT),

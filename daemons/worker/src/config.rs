@@ -1,8 +1,10 @@
 //! Converts the configuration into the rules of each pool.
 
 use wk_config::{Config, Secret};
+use wk_link::TokenPolicy;
 use wk_os::clock::millis;
 use wk_token::UserTokenKeys;
+use wk_types::visitors::Visitors;
 
 use crate::channel;
 use crate::channel::hooks::BeforeSendConfig;
@@ -13,11 +15,14 @@ use crate::user::login;
 
 pub fn user_rules(config: &Config) -> login::Rules {
     login::Rules {
-        token_auth_on: config.token_auth_on,
+        token_policy: TokenPolicy {
+            token_auth_on: config.token_auth_on,
+            visitors_on: config.customer_service.visitors_on,
+            visitors: Visitors::with_suffix(&config.customer_service.visitors_suffix),
+        },
         manager_uid: config.manager_uid.as_str().into(),
         manager_token: config.manager_token.expose().into(),
         token_keys: UserTokenKeys::new(config.clients.secret.iter().map(Secret::expose)),
-        visitors: config.visitors(),
         disable_encryption: config.disable_encryption,
         messages_per_second: config.limits.messages_per_second,
         connections_per_user: config.limits.connections_per_user as usize,
@@ -80,20 +85,17 @@ mod tests {
     use super::*;
 
     #[test]
+    fn everybody_needs_a_token_by_default() {
+        let policy = user_rules(&Config::default()).token_policy;
+        for uid in ["ann", "v1___vstr"] {
+            assert_eq!(policy.requirement(uid), wk_link::TokenRequirement::Always, "{uid}");
+        }
+    }
+
+    #[test]
     fn defaults_match_the_original_server() {
         let config = Config::default();
-        assert!(!user_rules(&config).token_auth_on);
         assert!(channel_rules(&config).person_allowlist_disabled);
-        let visitors = |visitors_on, token_auth_on| {
-            let customer_service = wk_config::CustomerService { visitors_on, ..Default::default() };
-            user_rules(&Config { customer_service, token_auth_on, ..Config::default() })
-                .visitors
-                .is_visitor("v1___vstr")
-        };
-        assert!(visitors(None, true));
-        assert!(visitors(Some(true), true));
-        assert!(!visitors(Some(false), true));
-        assert!(!visitors(None, false));
         let policy = retry_policy(&config);
         assert_eq!(
             (policy.interval_ms, policy.scan_interval_ms, policy.resends_max, policy.suspend_after_ms),

@@ -10,7 +10,8 @@
 //! - A CONNECT is settled only when presence knows the connection and the gateway has its CONNACK.
 //! - Items of one uid are handled in the order in which they came, also when rows must be fetched first.
 //! - After a crash, backends are told which connections have ended before any new connection is accepted.
-//! - Nobody is kicked and no online query is answered before the sessions of every live gateway are known.
+//! - No login and no online query is answered before the sessions of every live gateway are known. A sign-out that
+//!   comes earlier is repeated then.
 
 pub mod cache;
 mod connect;

@@ -50,11 +50,11 @@ impl TrustedProxies {
 
     /// Returns a header that a proxy has set. Empty: it is missing, or `peer` is not trusted.
     pub fn trusted_header<'a>(&self, peer: IpAddr, headers: &'a HeaderMap, name: &str) -> &'a str {
-        let is_trusted = peer.to_canonical().is_loopback() || self.0.iter().any(|network| network.contains(peer));
-        if !is_trusted {
+        if !Network::is_trusted_proxy(&self.0, peer) {
             return "";
         }
-        headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+        // A proxy may append its line to those that the client has sent.
+        headers.get_all(name).iter().next_back().and_then(|value| value.to_str().ok()).unwrap_or_default()
     }
 
     /// Returns the address of the client.
@@ -71,7 +71,9 @@ mod tests {
     #[test]
     fn forwarded_header_is_trusted_only_from_known_proxies() {
         let proxies = TrustedProxies::parse(&["172.18.0.0/16".to_owned()]);
-        let headers = [("x-forwarded-for".parse().unwrap(), "9.9.9.9, 1.2.3.4".parse().unwrap())].into_iter().collect();
+        let lines = ["8.8.8.8", "9.9.9.9, 1.2.3.4"];
+        let headers =
+            lines.into_iter().map(|line| ("x-forwarded-for".parse().unwrap(), line.parse().unwrap())).collect();
         for (peer, client) in [("127.0.0.1", "1.2.3.4"), ("::ffff:172.18.0.2", "1.2.3.4"), ("10.0.0.1", "10.0.0.1")] {
             assert_eq!(proxies.client_ip(peer.parse().unwrap(), &headers).to_string(), client);
         }

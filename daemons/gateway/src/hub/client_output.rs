@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use wk_link::item::{self, Body as _};
-use wk_link::{Kind, ResponseValidity};
+use wk_link::{Kind, ResponseValidity, TokenRequirement};
 use wk_telemetry::trace::{self, RefusedMessage, Step};
 use wk_types::{ConnId, MessageId, MessageSeq, ProcessAddr, Reason};
 use wk_wire::{Sendack, decode_recv};
@@ -63,6 +63,15 @@ impl Hub {
     fn respond_to_login(&mut self, connack: &item::Connack<'_>) {
         let Some(session) = self.sessions.get_mut(&connack.conn) else { return };
         let LoginState::Authenticating { id } = &mut session.state else { return };
+        // The worker has not checked a token that is required: this gateway was given stricter settings after it had
+        // sent the CONNECT, or the worker ignores the requirement. The client may have a valid token, so it is not
+        // refused, and tries again. The state stays, so that the worker learns of the close.
+        if connack.reason.is_success()
+            && !connack.has_valid_token
+            && self.settings.token_policy.requirement(&session.uid) == TokenRequirement::Always
+        {
+            return self.commands.push(Command::Close(session.location, CloseReason::Refused));
+        }
         let id = id.take();
         if !connack.reason.is_success() {
             session.state = LoginState::Refused;

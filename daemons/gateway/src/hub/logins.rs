@@ -26,6 +26,7 @@ impl Hub {
             token: &connect.token,
             client_key: &connect.client_key,
             peer_addr: &login.peer,
+            token_requirement: self.settings.token_policy.requirement(&connect.uid),
         });
         self.logins.enqueue(conn, ConnectItem { bucket: login.bucket, body }, self.now_ms);
         self.sessions.insert(conn, Session::from_login(&mut login));

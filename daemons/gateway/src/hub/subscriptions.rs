@@ -32,7 +32,7 @@ impl Hub {
             () if is_edits_channel => None,
             () if at_limit => Some(Reason::RATE_LIMIT),
             () if !wk_types::demo::can_send_to(&session.uid, &sub.channel_id) => Some(Reason::AUTH_FAIL),
-            () if !session.has_valid_token && self.settings.visitors.is_visitor(&session.uid) => {
+            () if !session.has_valid_token && self.settings.token_policy.restricts_without_token(&session.uid) => {
                 Some(Reason::AUTH_FAIL)
             }
             () => None,

@@ -50,7 +50,9 @@ impl Conn {
             ClientFrame::Connect(connect) if self.stage == Stage::AwaitingConnect => {
                 self.on_connect(connect, None, raw.len(), cx)?;
             }
+            ClientFrame::Disconnect(_) => return Err(CloseRequest::after_flush(CloseReason::ClientClosed)),
             ClientFrame::Send(_) if self.stage == Stage::Kicked => cx.metrics.sends_ignored.inc(),
+            _ if self.stage == Stage::Kicked => {}
             ClientFrame::Send(send) => self.forward_send(&send, None, raw.len(), cx),
             ClientFrame::Recvack(ack) => self.on_recvack(&ack, raw.len(), cx),
             ClientFrame::Ping => {
@@ -60,7 +62,6 @@ impl Conn {
             }
             ClientFrame::Sub(sub) => self.on_sub(sub, None, cx),
             ClientFrame::Event(event) => self.on_client_event(event.kind, cx),
-            ClientFrame::Disconnect(_) => return Err(CloseRequest::after_flush(CloseReason::ClientClosed)),
             ClientFrame::Connect(_) | ClientFrame::Ignored(_) => {}
         }
         Ok(())

@@ -128,16 +128,9 @@ impl Reactor {
     fn on_kick(&mut self, location: ConnLocation, frame: &Bytes, after_ms: u32) {
         let Some(index) = self.find_index(location) else { return };
         let close_ms = self.state.now_ms + u64::from(after_ms);
-        // Send the frame only for the first kick, so that the client gets only one DISCONNECT.
         let handled = self.with_conn_at(index, |conn, cx| {
-            if conn.stage != Stage::Kicked {
-                conn.write_frame(frame, cx);
-            }
-            if after_ms == 0 {
-                return Err(CloseRequest::after_flush(CloseReason::Kicked));
-            }
-            conn.mark_kicked(close_ms, cx.metrics);
-            Ok(())
+            conn.kick(frame, close_ms, cx);
+            if after_ms == 0 { Err(CloseRequest::after_flush(CloseReason::Kicked)) } else { Ok(()) }
         });
         if handled && after_ms > 0 {
             self.insert_timer(index, close_ms);

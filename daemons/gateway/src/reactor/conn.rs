@@ -11,6 +11,7 @@ use std::net::SocketAddr;
 use wk_admission::Admission;
 use wk_link::item::{ClientProtocol, Encoder, Receipt};
 use wk_types::{Bucket, Reason};
+use wk_wire::detect::ProxyMode;
 use wk_wire::jsonrpc::{Id, Splitter};
 use wk_wire::{Connect, Recvack, Version, ids};
 
@@ -45,7 +46,7 @@ pub(super) enum Stage {
     AwaitingConnack,
     /// Authenticated.
     Open,
-    /// Authenticated, but being kicked: SENDs are ignored.
+    /// The session has ended, but the socket stays open for a while. Requests are ignored, and nothing is written.
     Kicked,
     /// Ended: input is discarded.
     Ended,
@@ -152,13 +153,6 @@ impl Conn {
         settings: &Settings,
         now_ms: u64,
     ) -> Self {
-        use wk_wire::detect::ProxyMode;
-        let expects_proxy = match settings.proxy_mode {
-            ProxyMode::Off => false,
-            ProxyMode::Auto => settings.is_trusted_proxy(peer.ip()),
-            // The connection is closed at its first bytes if it has no PROXY header, or if its peer is not trusted.
-            ProxyMode::Required => true,
-        };
         let mut conn = Self {
             location,
             stage: Stage::ProxyHeader,
@@ -188,7 +182,7 @@ impl Conn {
             awaits_pong: false,
             close_deadline_ms: 0,
         };
-        if !expects_proxy {
+        if settings.proxy_mode == ProxyMode::Off {
             conn.skip_proxy();
         }
         conn
@@ -291,6 +285,9 @@ impl Conn {
 
     /// Writes a RECV, and allows one more RECVACK.
     pub(super) fn write_recv(&mut self, frame: &[u8], cx: &mut ConnContext<'_>) {
+        if self.stage == Stage::Kicked {
+            return;
+        }
         self.unacked_recvs = (self.unacked_recvs + 1).min(UNACKED_RECVS_MAX);
         self.traffic.sent.record_message(frame.len());
         append_frame(cx.out, self.is_ws, self.protocol, frame);
@@ -308,6 +305,9 @@ impl Conn {
 
     /// Writes one binary frame or JSON text. On a WebSocket, each one is sent as a separate message.
     pub(super) fn write_frame(&mut self, frame: &[u8], cx: &mut ConnContext<'_>) {
+        if self.stage == Stage::Kicked {
+            return;
+        }
         if !frame.is_empty() {
             self.traffic.sent.record_packet(frame.len());
         }
@@ -316,6 +316,9 @@ impl Conn {
 
     /// Writes the frame that `write` encodes into the scratch buffer. Otherwise the same as [`Conn::write_frame`].
     pub(super) fn write_frame_with(&mut self, cx: &mut ConnContext<'_>, write: impl FnOnce(&mut Vec<u8>)) {
+        if self.stage == Stage::Kicked {
+            return;
+        }
         cx.scratch.clear();
         write(cx.scratch);
         if !cx.scratch.is_empty() {
@@ -327,6 +330,11 @@ impl Conn {
     /// True when the hub knows the connection, so that its end must be reported.
     pub(super) fn is_registered(&self) -> bool {
         self.registration == HubRegistration::Registered
+    }
+
+    /// True until the hub gets the CONNECT, unless the connection has ended.
+    pub(super) fn is_before_connect(&self) -> bool {
+        matches!(self.stage, Stage::ProxyHeader | Stage::WsUpgrade | Stage::DetectProtocol | Stage::AwaitingConnect)
     }
 
     /// Marks the connection as ended, and frees its input buffers. Parked SENDs of a logged-in client are kept, and are
@@ -342,14 +350,17 @@ impl Conn {
         self.handshake_deferred = false;
     }
 
-    /// Marks the connection as kicked, to be closed at `close_deadline_ms`. After several kicks, the earliest time
-    /// applies.
-    pub(super) fn mark_kicked(&mut self, close_deadline_ms: u64, metrics: &Metrics) {
-        self.close_deadline_ms =
-            if self.stage == Stage::Kicked { close_deadline_ms.min(self.close_deadline_ms) } else { close_deadline_ms };
+    /// Writes `frame` as the last frame, and marks the connection as kicked, to be closed at `close_deadline_ms`. Only
+    /// the first kick has an effect.
+    pub(super) fn kick(&mut self, frame: &[u8], close_deadline_ms: u64, cx: &mut ConnContext<'_>) {
+        if self.stage == Stage::Kicked {
+            return;
+        }
+        self.write_frame(frame, cx);
         self.stage = Stage::Kicked;
+        self.close_deadline_ms = close_deadline_ms;
         if self.parked.take().is_some() {
-            metrics.sends_ignored.inc();
+            cx.metrics.sends_ignored.inc();
         }
     }
 }

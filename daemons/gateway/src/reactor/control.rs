@@ -67,7 +67,7 @@ pub enum Command {
     Suback(ConnLocation, Bytes),
     /// A RECV for the client.
     WriteRecv(ConnLocation, Bytes),
-    /// Send a frame (may be empty), then close the connection after this delay. Unit: ms.
+    /// End the session: send a last frame (may be empty), and close the socket after this delay. Unit: ms.
     Kick(ConnLocation, Bytes, u32),
     /// Close at once. A pending binary login on TCP gets reason 15 first.
     Close(ConnLocation, CloseReason),

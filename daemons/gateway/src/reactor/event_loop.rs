@@ -317,12 +317,19 @@ impl Reactor {
     }
 
     /// Marks an entry as changed, so that its I/O is updated at the end of the round. Starts to close its connection if
-    /// that was requested.
+    /// that was requested. Reports a kicked connection to the hub as closed, so that workers no longer deliver to it.
     pub(super) fn mark_dirty(&mut self, index: usize) {
         let Some(entry) = self.entries.get_mut(index) else { return };
         if !entry.dirty {
             entry.dirty = true;
             self.dirty_entries.push(index);
+        }
+        if entry.conn.stage == Stage::Kicked && entry.conn.is_registered() {
+            if std::mem::take(&mut entry.is_logged_in) {
+                self.deps.shared.dec_clients(&entry.conn.uid);
+            }
+            entry.conn.registration = HubRegistration::Unregistered;
+            self.state.events.push(Event::Closed(entry.conn.location, CloseReason::Kicked));
         }
         let Some(mut closing) = entry.closing else { return };
         if entry.conn.stage != Stage::Ended {
@@ -337,7 +344,7 @@ impl Reactor {
             }
             if entry.is_logged_in {
                 self.deps.shared.dec_clients(&entry.conn.uid);
-            } else if !entry.conn.is_registered() {
+            } else if entry.conn.is_before_connect() {
                 self.deps.shared.dec_pre_login_conns();
             }
             self.state.deferred_handshakes.on_conn_ended(entry.conn.location.conn);

@@ -17,7 +17,7 @@ use wk_proto::gateway::v1 as pb;
 use wk_types::ConnId;
 
 use super::close_request::CloseRequest;
-use super::conn::{Conn, HubRegistration, Stage};
+use super::conn::{Conn, Stage};
 use super::control::{Command, FreezeRequest, MailboxMessage, PackedConns, RestoredConns};
 use super::event_loop::Reactor;
 use super::io_op::{EntryKey, GENERATION_MASK, IoOp};
@@ -397,7 +397,7 @@ impl Reactor {
             match entry.conn.stage {
                 Stage::Ended => {}
                 _ if entry.is_logged_in => self.deps.shared.inc_clients(&entry.conn.uid),
-                _ if entry.conn.registration != HubRegistration::Registered => self.deps.shared.inc_pre_login_conns(),
+                _ if entry.conn.is_before_connect() => self.deps.shared.inc_pre_login_conns(),
                 _ => {}
             }
             let due_ms = entry.conn.due_ms(&self.deps.settings);

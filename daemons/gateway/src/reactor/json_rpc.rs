@@ -97,10 +97,15 @@ impl Conn {
                 Ok(())
             }
             Method::Unknown => Ok(()),
+            Method::Disconnect(_) => {
+                self.respond(id, cx, results::empty);
+                Err(CloseRequest::after_flush(CloseReason::ClientClosed))
+            }
             Method::Send(_) if self.stage == Stage::Kicked => {
                 cx.metrics.sends_ignored.inc();
                 Ok(())
             }
+            _ if self.stage == Stage::Kicked => Ok(()),
             Method::Send(send) => {
                 if self.parked.is_some() || !self.can_send(text.len(), cx) {
                     self.park(text);
@@ -119,10 +124,6 @@ impl Conn {
                 cx.metrics.pong.add(1);
                 self.respond(id, cx, results::pong);
                 Ok(())
-            }
-            Method::Disconnect(_) => {
-                self.respond(id, cx, results::empty);
-                Err(CloseRequest::after_flush(CloseReason::ClientClosed))
             }
             Method::Subscribe(sub) | Method::Unsubscribe(sub) => {
                 self.on_sub(sub, id, cx);

@@ -129,8 +129,11 @@ impl Conn {
         let required = cx.settings.proxy_mode == ProxyMode::Required;
         match proxy::parse(rest) {
             Proxy::NeedMore => Ok(None),
-            Proxy::Header { consumed, source } if cx.settings.is_trusted_proxy(self.peer.ip()) => {
-                self.peer = source.unwrap_or(self.peer);
+            Proxy::Header { consumed, source } => {
+                // The header of another peer is skipped, so that clients behind an unlisted balancer can log in.
+                if cx.settings.is_trusted_proxy(self.peer.ip()) {
+                    self.peer = source.unwrap_or(self.peer);
+                }
                 self.skip_proxy();
                 Ok(Some(consumed))
             }
@@ -138,7 +141,7 @@ impl Conn {
                 self.skip_proxy();
                 Ok(Some(0))
             }
-            Proxy::Header { .. } | Proxy::Invalid | Proxy::Absent => Err(CloseRequest::MALFORMED),
+            Proxy::Invalid | Proxy::Absent => Err(CloseRequest::MALFORMED),
         }
     }
 
@@ -199,6 +202,7 @@ impl Conn {
             WsEvent::Data => self.on_protocol_bytes(payload, cx)?,
             WsEvent::MessageEnd if self.protocol.is_json() => self.on_json_message(cx)?,
             WsEvent::MessageEnd | WsEvent::Pong => {}
+            WsEvent::Ping if self.stage == Stage::Kicked => {}
             WsEvent::Ping => {
                 ws::write_header(cx.out, Opcode::Pong, payload.len());
                 cx.out.extend_from_slice(payload);

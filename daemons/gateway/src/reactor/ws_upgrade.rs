@@ -73,9 +73,9 @@ fn requested_dialect(target: &str) -> Option<JsonDialect> {
     })
 }
 
-/// Value of the first header with this name.
+/// Value of the last header with this name. A proxy may append its header to those that the client has sent.
 fn header<'h>(headers: &[httparse::Header<'h>], name: &str) -> Option<&'h str> {
-    let header = headers.iter().find(|h| h.name.eq_ignore_ascii_case(name))?;
+    let header = headers.iter().rfind(|h| h.name.eq_ignore_ascii_case(name))?;
     std::str::from_utf8(header.value).ok().map(str::trim)
 }
 
@@ -89,10 +89,10 @@ fn has_token(headers: &[httparse::Header<'_>], name: &str, token: &str) -> bool 
         .any(|part| part.trim().eq_ignore_ascii_case(token))
 }
 
-/// Returns the client's address. The IP is the first element of `X-Forwarded-For`, or else `X-Real-IP`. The port comes
-/// from `X-Real-Port`.
+/// Returns the client's address. The IP is the last element of `X-Forwarded-For`, because the client may have sent the
+/// others, or else `X-Real-IP`. The port comes from `X-Real-Port`.
 fn forwarded_client_addr(headers: &[httparse::Header<'_>]) -> Option<SocketAddr> {
-    let forwarded_for = header(headers, "X-Forwarded-For").and_then(|v| v.split(',').next());
+    let forwarded_for = header(headers, "X-Forwarded-For").and_then(|v| v.rsplit(',').next());
     let ip: IpAddr = forwarded_for.or_else(|| header(headers, "X-Real-IP"))?.trim().parse().ok()?;
     let port = header(headers, "X-Real-Port").and_then(|v| v.parse().ok()).unwrap_or(0);
     Some(SocketAddr::new(ip, port))
@@ -104,7 +104,7 @@ mod tests {
 
     const REQUEST: &str = "GET /any?x=1 HTTP/1.1\r\nHost: h\r\nUpgrade: WebSocket\r\nConnection: keep-alive, Upgrade\r\n\
         Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\
-        X-Forwarded-For: 203.0.113.7, 10.0.0.1\r\n\r\n";
+        X-Forwarded-For: 10.0.0.1\r\nX-Forwarded-For: 10.0.0.2, 203.0.113.7\r\n\r\n";
 
     #[test]
     fn accepts_rfc_6455_sample_handshake() {

@@ -139,18 +139,25 @@ fn closing_clients_still_get_their_pending_output(driver: Reactor) {
     from.write(first.location, vec![1; 3 << 20]);
     from.post(first.location, Command::Kick(first.location, vec![2; 4].into(), 0));
     from.post(second.location, Command::Kick(second.location, vec![3; 4].into(), 600_000));
-    assert_eq!(from.next_close_reason(), CloseReason::Kicked);
+    for _ in 0..2 {
+        assert_eq!(from.next_close_reason(), CloseReason::Kicked);
+    }
     assert_eq!(kicked_later.read_bytes(4), [3; 4]);
     let (frozen, locations) = hand_over(&from, &to);
     assert_eq!(locations.len(), 2);
     let rest = kicked.read_to_clean_eof();
     assert_eq!(rest.len(), (3 << 20) + 4, "{} bytes", rest.len());
     assert!(rest.ends_with(&[1, 2, 2, 2, 2]), "{} bytes", rest.len());
+    let restored = locations[&second.location.conn];
+    to.write(restored, vec![4; 4]);
     kicked_later.send(&[send_frame(1, b"too late"), vec![0x70]].concat());
-    assert_eq!(kicked_later.read_frame(), [0x80]);
-    assert!(to.has_no_event(|e| matches!(e, Event::Send(_))));
+    to.wait_until(|| to.metrics.sends_ignored.get() == 1);
+    to.post(restored, Command::Kick(restored, vec![5; 4].into(), 0));
+    assert!(kicked_later.read_to_clean_eof().is_empty());
+    assert!(to.has_no_event(|e| matches!(e, Event::Send(_) | Event::Closed(..))));
+    assert_eq!(to.shared.client_count(), 0);
+    assert_eq!(to.shared.pre_login_conns(), 0);
     drop((kicked, kicked_later));
-    assert_eq!(to.next_close_reason(), CloseReason::PeerClosed);
     stop(frozen, from, to);
 }
 

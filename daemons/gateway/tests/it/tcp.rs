@@ -1,6 +1,5 @@
 //! Tests plain TCP connections: binary frames, JSON-RPC and PROXY headers.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use wk_config::Reactor;
@@ -22,13 +21,15 @@ test_with_both_drivers! {
     malformed_frames_close_the_connection,
     invalid_uid_is_refused_and_refusal_is_flushed,
     half_closed_client_still_gets_pending_output,
-    kicked_conn_ignores_sends_and_closes_after_the_delay,
-    two_kicks_use_first_frame_and_earliest_deadline,
+    kick_ends_the_session_at_once_and_the_socket_after_the_delay,
+    kick_during_the_login_or_without_delay_is_reported_once,
     json_rpc_over_tcp,
     sub_gets_a_suback,
     proxy_header_of_trusted_peer_sets_client_address,
-    empty_trust_list_accepts_any_proxy_header,
+    both_proxy_versions_work_on_both_ports_unless_switched_off,
 }
+
+const DISCONNECT: &[u8] = b"\x90\x03\x0c\x00\x00";
 
 fn logged_in(harness: &Harness, uid: &str) -> (Client, wk_gateway::messages::Login) {
     let mut client = Client::connect(harness.tcp_addr);
@@ -183,36 +184,44 @@ fn half_closed_client_still_gets_pending_output(driver: Reactor) {
     harness.stop();
 }
 
-fn kicked_conn_ignores_sends_and_closes_after_the_delay(driver: Reactor) {
+fn kick_ends_the_session_at_once_and_the_socket_after_the_delay(driver: Reactor) {
     let harness = Harness::start(settings(driver));
     let (mut client, login) = logged_in(&harness, "ann");
-    harness.post(login.location, Command::Kick(login.location, (&b"\x90\x03\x0c\x00\x00"[..]).into(), 2_000));
-    assert_eq!(client.read_frame(), b"\x90\x03\x0c\x00\x00");
-    client.send(&[send_frame(1, b"x"), vec![0x70]].concat());
-    assert_eq!(client.read_frame(), [0x80]);
-    assert!(harness.has_no_event(|e| matches!(e, Event::Send(_))));
+    let (mut other, other_login) = logged_in(&harness, "ben");
+    let start = Instant::now();
+    harness.post(login.location, Command::Kick(login.location, DISCONNECT.into(), 600_000));
+    harness.post(other_login.location, Command::Kick(other_login.location, DISCONNECT.into(), 300));
+    harness.write(other_login.location, &b"\x50\x00"[..]);
+    assert_eq!(other.read_to_clean_eof(), DISCONNECT);
+    assert!(start.elapsed() >= Duration::from_millis(250), "{:?}", start.elapsed());
+
+    assert_eq!(client.read_frame(), DISCONNECT);
+    for _ in 0..2 {
+        assert_eq!(harness.next_close_reason(), CloseReason::Kicked);
+    }
+    assert_eq!(harness.shared.client_count(), 0);
+    client.send(&[&send_frame(1, b"x")[..], &[0x70], DISCONNECT].concat());
     assert!(client.read_to_clean_eof().is_empty());
-    assert_eq!(harness.next_close_reason(), CloseReason::Kicked);
     assert_eq!(harness.metrics.sends_ignored.get(), 1);
+    assert!(harness.has_no_event(|e| matches!(e, Event::Send(_) | Event::Closed(..))));
     harness.stop();
 }
 
-fn two_kicks_use_first_frame_and_earliest_deadline(driver: Reactor) {
+fn kick_during_the_login_or_without_delay_is_reported_once(driver: Reactor) {
     let harness = Harness::start(settings(driver));
-    let (mut client, login) = logged_in(&harness, "ann");
-    let start = Instant::now();
-    for (frame, after_ms) in [(&b"\x90\x03\x0c\x00\x00"[..], 300), (b"\x90\x03\x0d\x00\x00", 60_000)] {
-        harness.post(login.location, Command::Kick(login.location, frame.into(), after_ms));
+    for after_ms in [0, 1] {
+        let mut client = Client::connect(harness.tcp_addr);
+        client.send(&[connect_frame("ann"), send_frame(1, b"x")].concat());
+        let login = harness.next_login();
+        harness.post(login.location, Command::Kick(login.location, DISCONNECT.into(), after_ms));
+        harness.accept_login(&login);
+        assert_eq!(client.read_to_clean_eof(), DISCONNECT);
+        assert_eq!(harness.next_close_reason(), CloseReason::Kicked);
     }
-    assert_eq!(client.read_to_clean_eof(), b"\x90\x03\x0c\x00\x00");
-    assert!(start.elapsed() >= Duration::from_millis(250), "{:?}", start.elapsed());
-    assert_eq!(harness.next_close_reason(), CloseReason::Kicked);
-    let (mut client, login) = logged_in(&harness, "ann");
-    for after_ms in [60_000, 300] {
-        harness.post(login.location, Command::Kick(login.location, (&b"\x90\x03\x0c\x00\x00"[..]).into(), after_ms));
-    }
-    assert_eq!(client.read_to_clean_eof(), b"\x90\x03\x0c\x00\x00");
-    assert_eq!(harness.next_close_reason(), CloseReason::Kicked);
+    harness.wait_until(|| harness.metrics.conns.get() == 0);
+    assert!(harness.has_no_event(|e| matches!(e, Event::Send(_) | Event::Closed(..))));
+    assert_eq!(harness.shared.client_count(), 0);
+    assert_eq!(harness.shared.pre_login_conns(), 0);
     harness.stop();
 }
 
@@ -270,8 +279,7 @@ fn sub_gets_a_suback(driver: Reactor) {
 }
 
 fn proxy_header_of_trusted_peer_sets_client_address(driver: Reactor) {
-    let trusted = Settings { trusted_proxies: Arc::from(["127.0.0.0/8".parse().unwrap()]), ..settings(driver) };
-    let harness = Harness::start(trusted);
+    let harness = Harness::start(settings(driver));
     for split_at in [1, 10, 44] {
         let mut client = Client::connect(harness.tcp_addr);
         let bytes = [b"PROXY TCP4 203.0.113.7 10.0.0.1 51234 5100\r\n".to_vec(), connect_frame("ann")].concat();
@@ -283,16 +291,9 @@ fn proxy_header_of_trusted_peer_sets_client_address(driver: Reactor) {
     plain.send(&connect_frame("ann"));
     assert!(harness.next_login().peer.starts_with("127.0.0.1:"));
     harness.stop();
-
-    let untrusted = Settings { trusted_proxies: Arc::from(["203.0.113.0/24".parse().unwrap()]), ..settings(driver) };
-    let harness = Harness::start(untrusted);
-    let mut client = Client::connect(harness.tcp_addr);
-    client.send(b"PROXY TCP4 203.0.113.7 10.0.0.1 51234 5100\r\n");
-    assert!(client.read_to_end().is_empty(), "a PROXY header of an untrusted peer is refused");
-    harness.stop();
 }
 
-fn empty_trust_list_accepts_any_proxy_header(driver: Reactor) {
+fn both_proxy_versions_work_on_both_ports_unless_switched_off(driver: Reactor) {
     let harness = Harness::start(settings(driver));
     let v2 =
         [&b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c"[..], &[203, 0, 113, 7, 10, 0, 0, 1], &51234_u16.to_be_bytes(), &[0, 0]]

@@ -48,6 +48,7 @@ mod refusal;
 pub mod routes;
 pub mod sender;
 pub mod shrink_timer;
+mod token_policy;
 
 pub use codec::DecodeError;
 pub use crash_record::{CrashRecord, PreviousExit};
@@ -60,6 +61,7 @@ pub use refusal::{RefusedItem, SendRefusal};
 pub use routes::ResponseValidity;
 pub use sender::{LinkHooks, LinkSet, LinkSetConfig, Preamble};
 pub use shrink_timer::ShrinkTimer;
+pub use token_policy::{TokenPolicy, TokenRequirement};
 
 /// First bytes of both ends of a link.
 pub const PREFACE: wk_rpc::framing::Preface = *b"wk-link1";

@@ -11,8 +11,8 @@ pub enum ProxyMode {
     /// Read a header if there is one.
     #[default]
     Auto,
-    /// Do not accept a PROXY header: a connection that starts with one is closed. This mode is also used for untrusted
-    /// peers, and after a header was read.
+    /// Do not accept a PROXY header: a connection that starts with one is closed. This mode is also used after a
+    /// header was read.
     Off,
     /// Close connections without a header.
     Required,

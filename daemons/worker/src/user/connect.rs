@@ -11,6 +11,7 @@ use wk_types::{ConnId, DeviceFlag, DeviceLevel, Reason};
 use super::cache::{RowKind, Session};
 use super::handler::{HandleOutcome, Output, UserWorker, WorkItem};
 use super::login::Credential;
+use super::parking::ParkedKick;
 use super::{kick, login};
 use crate::limits::CLOCK_STATE_AGE_MS_MAX;
 use crate::types::{Now, SettleToken};
@@ -41,7 +42,7 @@ impl UserWorker {
             self.park(work_item, output);
             return HandleOutcome::Done;
         }
-        let mut credential = login::required_credential(&self.rules, connect.uid);
+        let mut credential = login::required_credential(&self.rules, connect);
         if credential == Credential::TokenIfSet {
             let Some(has_token) = self.row_cache.has_token(connect.uid) else {
                 return HandleOutcome::NeedsRow(RowKind::User);
@@ -216,7 +217,8 @@ impl UserWorker {
         });
     }
 
-    /// Kicks all connections of a uid that have one of these flags. Used by the api.
+    /// Kicks all connections of a uid that have one of these flags. Used by the api. If a gateway has not reported its
+    /// sessions yet, the kick is repeated when it has.
     pub fn kick_devices(
         &mut self,
         uid: &str,
@@ -225,6 +227,9 @@ impl UserWorker {
         now: Now,
         output: &mut impl Output,
     ) {
+        if !self.gateways.has_all_snapshots() {
+            self.park_kick(ParkedKick { uid: uid.into(), flags: flags.into(), action });
+        }
         let conns: SmallVec<ConnId, 4> = self
             .presence
             .user_sessions(uid)

@@ -253,7 +253,7 @@ impl UserPool {
             return None;
         }
         let sessions = uids.iter().flat_map(|uid| self.worker.presence().user_sessions(uid));
-        let conns = sessions.map(|session| OnlineConn {
+        let conns = sessions.filter(|session| !session.kicked).map(|session| OnlineConn {
             uid: session.uid.to_string(),
             device_flag: u32::from(session.device_flag.0),
             device_level: u32::from(session.device_level.0),

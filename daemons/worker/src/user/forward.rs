@@ -55,7 +55,7 @@ impl UserWorker {
             self.park(work_item, output);
             return HandleOutcome::Done;
         };
-        let is_visitor = || !session.has_valid_token && self.rules.visitors.is_visitor(send.uid);
+        let is_visitor = || !session.has_valid_token && self.rules.token_policy.restricts_without_token(send.uid);
         // Replayed messages were counted when they first came.
         let is_counted = self.rate_limiter.is_enabled() && !work_item.attempt.is_replay();
         let refusal = match self.row_cache.restrictions(send.uid, now.unix_ms) {

@@ -18,6 +18,7 @@ use super::cache::{Presence, RowCache, RowKind, Session, parse_session};
 use super::login::Rules;
 use super::logouts::LogoutLog;
 use super::lookup::QueryContext;
+use super::parking::ParkedKick;
 use super::rate_limit::RateLimiter;
 use super::recovery::Recovery;
 use super::refused_logins::RefusedLogins;
@@ -174,6 +175,7 @@ pub struct UserWorker {
     /// Items that wait until sessions are reported: a CONNECT waits for the sessions of all gateways, a SEND for those
     /// of its own gateway.
     pub(super) parked: VecDeque<WorkItem>,
+    pub(super) parked_kicks: Vec<ParkedKick>,
     pub(super) lookups: Lookups<QueryContext>,
     pub(super) plaintext: Vec<u8>,
     pub(super) shrink_timer: ShrinkTimer,

@@ -10,13 +10,13 @@ pub struct KickAction {
     pub disconnect_reason: Option<Reason>,
     /// Text of the DISCONNECT.
     pub text: &'static str,
-    /// Pause before the connection is closed. Unit: ms.
+    /// Pause before the socket is closed. The session ends at once. Unit: ms.
     pub close_after_ms: u32,
     /// Cause that operators see; `None` if the user does not notice the kick.
     pub cause: Option<LogoutCause>,
 }
 
-/// Pause before a kicked connection is closed. Unit: ms.
+/// Pause before a kicked connection is closed, in which an SDK can handle the DISCONNECT. Unit: ms.
 pub const CLOSE_AFTER_MS: u32 = 2_000;
 /// Pause after `POST /user/token` before a kicked connection is closed. Unit: ms.
 pub const NEW_TOKEN_CLOSE_AFTER_MS: u32 = 10_000;

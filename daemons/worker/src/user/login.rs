@@ -1,9 +1,9 @@
 //! Checks whether a CONNECT is accepted, and with which level (`docs/reference/client.md` §8.3).
 
 use wk_link::item::Connect;
+use wk_link::{TokenPolicy, TokenRequirement};
 use wk_proto::worker::v1::Cause;
 use wk_token::{LoginAttempt, TokenRefusal, UserTokenKeys as TokenKeys};
-use wk_types::visitors::Visitors;
 use wk_types::{DeviceLevel, Reason};
 use wk_wire::crypto::{self, SessionKeys};
 
@@ -12,16 +12,13 @@ use super::cache::{Device, Restrictions};
 /// Rules of the configuration.
 #[derive(Debug, Clone, Default)]
 pub struct Rules {
-    /// Tokens are checked.
-    pub token_auth_on: bool,
+    pub token_policy: TokenPolicy,
     /// Uid of the manager account.
     pub manager_uid: Box<str>,
     /// Token of the manager account; if empty, that account is treated like any other user. Never logged.
     pub manager_token: Box<str>,
     /// Keys with which the backend signs tokens.
     pub token_keys: TokenKeys,
-    /// Users who need no token until one is set for them.
-    pub visitors: Visitors,
     /// Turns off payload encryption on all connections.
     pub disable_encryption: bool,
     /// Messages that a user may send in a second; 0: no limit.
@@ -42,16 +39,16 @@ pub enum Credential {
     TokenIfSet,
 }
 
-/// Credential that this user has to show.
-pub fn required_credential(rules: &Rules, uid: &str) -> Credential {
-    if uid == &*rules.manager_uid && !rules.manager_token.is_empty() {
-        Credential::ManagerToken
-    } else if !rules.token_auth_on {
-        Credential::None
-    } else if rules.visitors.is_visitor(uid) {
-        Credential::TokenIfSet
-    } else {
-        Credential::Token
+/// Credential that this login has to show, by the settings of this worker or those of its gateway, whichever are
+/// stricter.
+pub fn required_credential(rules: &Rules, connect: &Connect<'_>) -> Credential {
+    if connect.uid == &*rules.manager_uid && !rules.manager_token.is_empty() {
+        return Credential::ManagerToken;
+    }
+    match rules.token_policy.requirement(connect.uid).max(connect.token_requirement) {
+        TokenRequirement::None => Credential::None,
+        TokenRequirement::IfSet => Credential::TokenIfSet,
+        TokenRequirement::Always => Credential::Token,
     }
 }
 
@@ -158,6 +155,7 @@ fn constant_time_eq(a: &str, b: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use wk_types::visitors::Visitors;
     use wk_types::{ConnId, DeviceFlag};
 
     const SECRET: &str = "0123456789abcdef0123456789abcdef";
@@ -177,20 +175,28 @@ mod tests {
             token,
             client_key: "",
             peer_addr: "",
+            token_requirement: TokenRequirement::None,
         }
     }
 
     fn rules() -> Rules {
         Rules {
-            token_auth_on: true,
+            token_policy: TokenPolicy {
+                token_auth_on: true,
+                visitors_on: true,
+                visitors: Visitors::with_suffix("___vstr"),
+            },
             manager_uid: "____manager".into(),
             manager_token: "secret".into(),
             token_keys: TokenKeys::new([SECRET]),
-            visitors: Visitors::with_suffix("___vstr"),
             disable_encryption: false,
             messages_per_second: 0,
             connections_per_user: 0,
         }
+    }
+
+    fn credential_of(rules: &Rules, uid: &str) -> Credential {
+        required_credential(rules, &connect_item(uid, ""))
     }
 
     fn stored_device(token: &str) -> Device {
@@ -204,7 +210,7 @@ mod tests {
         let banned = Restrictions { ban: true, ..Restrictions::default() };
         let row = stored_device("t");
         let check = |connect: &Connect<'_>, device: Option<&Device>, restrictions| {
-            authenticate(&rules, required_credential(&rules, connect.uid), connect, device, restrictions, 0)
+            authenticate(&rules, required_credential(&rules, connect), connect, device, restrictions, 0)
         };
         assert_eq!(check(&connect_item("u", "t"), Some(&row), unrestricted), Ok(DeviceLevel::MASTER));
         assert_eq!(check(&connect_item("u", "x"), Some(&row), unrestricted), Err(Reason::AUTH_FAIL));
@@ -255,22 +261,18 @@ mod tests {
     fn required_credential_depends_on_uid_and_config() {
         let rules = rules();
         assert_eq!(
-            [required_credential(&rules, "u"), required_credential(&rules, "____manager")],
+            [credential_of(&rules, "u"), credential_of(&rules, "____manager")],
             [Credential::Token, Credential::ManagerToken]
         );
-        assert_eq!(required_credential(&rules, "v1___vstr"), Credential::TokenIfSet);
+        assert_eq!(credential_of(&rules, "v1___vstr"), Credential::TokenIfSet);
         let unset = Rules { manager_token: "".into(), ..rules.clone() };
-        assert_eq!(
-            required_credential(&unset, "____manager"),
-            Credential::Token,
-            "the uid alone does not authenticate"
-        );
-        let disabled = Rules { token_auth_on: false, ..rules };
+        assert_eq!(credential_of(&unset, "____manager"), Credential::Token, "the uid alone does not authenticate");
+        let disabled = Rules { token_policy: TokenPolicy::default(), ..rules };
         assert_eq!(
             [
-                required_credential(&disabled, "u"),
-                required_credential(&disabled, "v1___vstr"),
-                required_credential(&disabled, "____manager")
+                credential_of(&disabled, "u"),
+                credential_of(&disabled, "v1___vstr"),
+                credential_of(&disabled, "____manager")
             ],
             [Credential::None, Credential::None, Credential::ManagerToken]
         );
@@ -284,13 +286,29 @@ mod tests {
     }
 
     #[test]
+    fn stricter_requirement_of_gateway_and_worker_applies() {
+        let strict = rules();
+        let lax = Rules { token_policy: TokenPolicy::default(), ..rules() };
+        for (rules, uid, token_requirement, expected) in [
+            (&lax, "u", TokenRequirement::Always, Credential::Token),
+            (&lax, "v1___vstr", TokenRequirement::IfSet, Credential::TokenIfSet),
+            (&lax, "____manager", TokenRequirement::Always, Credential::ManagerToken),
+            (&strict, "u", TokenRequirement::IfSet, Credential::Token),
+            (&strict, "v1___vstr", TokenRequirement::Always, Credential::Token),
+        ] {
+            let connect = Connect { token_requirement, ..connect_item(uid, "") };
+            assert_eq!(required_credential(rules, &connect), expected, "{uid} {token_requirement:?}");
+        }
+    }
+
+    #[test]
     fn refusal_cause_is_specific() {
         let rules = rules();
         let cause_for = |uid, token, device: Option<&str>| {
             let device = device.map(stored_device);
             refusal_cause(
                 &rules,
-                required_credential(&rules, uid),
+                credential_of(&rules, uid),
                 &connect_item(uid, token),
                 device.as_ref(),
                 Reason::AUTH_FAIL,

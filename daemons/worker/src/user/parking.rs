@@ -1,14 +1,23 @@
-//! Items that wait until sessions are reported: a CONNECT waits for the sessions of all gateways, a SEND for those of
-//! its own gateway.
+//! Work that waits until sessions are reported: a CONNECT or a sign-out waits for the sessions of all gateways, a SEND
+//! for those of its own gateway.
 
 use wk_link::Kind;
 use wk_link::item::{self, Body as _};
 use wk_telemetry::report_broken_invariant;
-use wk_types::{ConnId, Reason};
+use wk_types::{ConnId, DeviceFlag, Reason};
 
 use super::handler::{DecodedItem, Output, UserWorker, WorkItem};
+use super::kick::KickAction;
 use crate::limits::PARKED_ITEMS_MAX;
 use crate::types::{Now, SettleToken};
+
+/// Kick of a user's devices whose connections may not be known yet.
+#[derive(Debug)]
+pub(super) struct ParkedKick {
+    pub(super) uid: Box<str>,
+    pub(super) flags: Box<[DeviceFlag]>,
+    pub(super) action: KickAction,
+}
 
 impl UserWorker {
     /// Drops the sessions of users that other workers own.
@@ -45,6 +54,15 @@ impl UserWorker {
         }
     }
 
+    /// Keeps a kick until all sessions are known. Above [`PARKED_ITEMS_MAX`], it reaches only the known connections.
+    pub(super) fn park_kick(&mut self, kick: ParkedKick) {
+        if self.parked_kicks.len() < PARKED_ITEMS_MAX {
+            self.parked_kicks.push(kick);
+        } else {
+            tracing::warn!(uid = &*kick.uid, "too many sign-outs wait for a gateway: a device may stay connected");
+        }
+    }
+
     /// Settles a parked CONNECT and the end of its connection. Returns false if no CONNECT of this connection is
     /// parked.
     pub(super) fn cancel_parked_connect(
@@ -64,10 +82,16 @@ impl UserWorker {
     /// Handles parked items whose sessions are known now.
     pub(super) fn unpark(&mut self, now: Now, output: &mut impl Output) {
         self.finish_recovery(now, output);
-        if self.parked.is_empty() {
+        if self.parked.is_empty() && self.parked_kicks.is_empty() {
             return;
         }
         let all_known = self.gateways.has_all_snapshots();
+        if all_known {
+            // Kicks come first, because a parked CONNECT may have the new token.
+            for ParkedKick { uid, flags, action } in std::mem::take(&mut self.parked_kicks) {
+                self.kick_devices(&uid, &flags, action, now, output);
+            }
+        }
         let parked = std::mem::take(&mut self.parked);
         for work in parked {
             let ready = match work.kind {

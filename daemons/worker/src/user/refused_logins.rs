@@ -87,6 +87,7 @@ mod tests {
             token: "secret",
             client_key: "",
             peer_addr: "192.0.2.1:7",
+            token_requirement: wk_link::TokenRequirement::None,
         };
         refused_logins.record(&connect, Reason::AUTH_FAIL, (Cause::WrongToken, String::new()), now_ms);
     }

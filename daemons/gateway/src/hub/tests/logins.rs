@@ -1,4 +1,6 @@
-//! Logins that wait for their user worker.
+//! Logins that wait for their user worker, or need a token.
+
+use wk_link::TokenRequirement;
 
 use super::*;
 use crate::limits::{LOGIN_PROBE_INTERVAL_MS, LOGIN_WINDOW};
@@ -59,4 +61,34 @@ fn only_queued_logins_are_closed_for_a_reexec() {
     assert!(matches!(commands[..], [Command::Close(LOCATION, _)]), "{commands:?}");
     fixture.hub.on_event(Event::Closed(LOCATION, CloseReason::Refused));
     assert_eq!(sent_kinds(&fixture), []);
+}
+
+fn with_default_config() -> Fixture {
+    Fixture::with_settings(Settings::from_config(&wk_config::Config::default(), 0, 1).unwrap())
+}
+
+#[test]
+fn connect_carries_the_token_requirement_of_the_gateway() {
+    for (mut fixture, expected) in
+        [(with_default_config(), TokenRequirement::Always), (Fixture::new(), TokenRequirement::None)]
+    {
+        fixture.login(5, false);
+        let body = fixture.uplink.0.lock().user_items[0].1.clone();
+        assert_eq!(item::Connect::decode(&body).unwrap().token_requirement, expected);
+    }
+}
+
+#[test]
+fn login_is_closed_if_the_worker_has_not_checked_a_required_token() {
+    let mut fixture = with_default_config();
+    fixture.login(5, false);
+    fixture.connack_with_token(Reason::SUCCESS, false);
+    let commands = Vec::from(fixture.take_commands());
+    assert!(matches!(commands[..], [Command::Close(LOCATION, CloseReason::Refused)]), "{commands:?}");
+    fixture.hub.on_event(Event::Closed(LOCATION, CloseReason::Refused));
+    assert_eq!(sent_kinds(&fixture), [Kind::Connect, Kind::Closed]);
+    assert!(fixture.uplink.0.lock().push_items.is_empty());
+
+    fixture.open_session(5, false);
+    assert!(fixture.hub.session(LOCATION.conn).is_some(), "a checked token is accepted");
 }

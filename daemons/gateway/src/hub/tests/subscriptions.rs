@@ -72,7 +72,8 @@ fn edits_subscription_gets_ready_event() {
 fn visitor_without_token_cannot_subscribe() {
     for (has_valid_token, expected) in [(false, Some(Reason::AUTH_FAIL)), (true, None)] {
         let visitors = wk_types::visitors::Visitors::with_suffix("nn");
-        let mut fixture = Fixture::with_settings(Settings { visitors, ..Settings::default() });
+        let token_policy = wk_link::TokenPolicy { token_auth_on: true, visitors_on: true, visitors };
+        let mut fixture = Fixture::with_settings(Settings { token_policy, ..Settings::default() });
         fixture.login(5, false);
         fixture.connack_with_token(Reason::SUCCESS, has_valid_token);
         fixture.hub.on_item_received(PushToken::Session(LOCATION.conn));

@@ -10,8 +10,10 @@ use wk_wire::{SendRef, Setting, Sub, SubAction, encode};
 use super::*;
 use crate::messages::SendEvent;
 
+mod kicks;
 mod logins;
 mod overload;
+mod proxies;
 
 /// A connection under test, with its context.
 struct Fixture {

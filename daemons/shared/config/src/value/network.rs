@@ -21,6 +21,12 @@ impl Network {
         let (bits, is_v4) = to_bits(ip);
         is_v4 == self.is_v4 && bits & self.mask == self.address
     }
+
+    /// True when `peer` may report the address of a client: it is this machine, or in one of the `listed` networks of
+    /// `proxyProtocol.trusted`.
+    pub fn is_trusted_proxy(listed: &[Self], peer: IpAddr) -> bool {
+        peer.to_canonical().is_loopback() || listed.iter().any(|network| network.contains(peer))
+    }
 }
 
 impl std::str::FromStr for Network {

@@ -72,6 +72,7 @@ mod tests {
             token: "t",
             client_key: "k",
             peer_addr: "p",
+            token_requirement: crate::TokenRequirement::Always,
         };
         assert_eq!(
             Connect::decode(&encode_and_convert(Kind::Connect, &connect)),

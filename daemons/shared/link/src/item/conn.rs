@@ -5,7 +5,7 @@ use wk_types::{ConnId, DeviceFlag, DeviceLevel, JsonDialect, Reason};
 
 use super::{Body, ClientProtocol};
 use crate::codec::{DecodeError, Reader, put_text};
-use crate::impl_body;
+use crate::{TokenRequirement, impl_body};
 
 /// Parsed CONNECT of a client. Settled when the user worker has updated the presence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,11 +32,13 @@ pub struct Connect<'a> {
     pub client_key: &'a str,
     /// Address of the client for display: `192.0.2.1:5000`.
     pub peer_addr: &'a str,
+    /// Whether the settings of the gateway require a token for this login.
+    pub token_requirement: TokenRequirement,
 }
 
 impl_body!(
     Connect<'a>: conn, accepted_ms, version, json, device_flag, client_timestamp_ms, device_id, uid, token, client_key,
-    peer_addr
+    peer_addr, ..token_requirement
 );
 
 /// An authenticated connection, as the registry of the gateway stores it.
@@ -207,7 +209,7 @@ impl<'a> Body<'a> for Connack<'a> {
     }
 }
 
-/// Closes a connection, possibly after a delay and after a DISCONNECT.
+/// Ends the session of a connection at once, possibly with a DISCONNECT. Its socket may be closed after a delay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Kick<'a> {
     /// Connection id.
@@ -216,7 +218,7 @@ pub struct Kick<'a> {
     pub disconnect_reason: Option<Reason>,
     /// Text of the DISCONNECT.
     pub text: &'a str,
-    /// Delay before the gateway closes the connection. Unit: ms; 0: at once.
+    /// Delay before the gateway closes the socket. Unit: ms; 0: at once.
     pub close_after_ms: u32,
 }
 

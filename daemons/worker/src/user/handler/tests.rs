@@ -2,6 +2,7 @@ use std::collections::BTreeMap;
 
 use prost::Message as _;
 use wk_link::item::{ChannelSend, ConnClosed, Connack, Connect, Encoder, Kick, Send, Sendack};
+use wk_link::{TokenPolicy, TokenRequirement};
 use wk_proto::worker::v1::LogoutCause;
 use wk_types::{ChannelType, ConnId, DeviceLevel, NodeId, ProcessAddr};
 use wk_wire::Flags;
@@ -133,6 +134,7 @@ fn connect(conn: ConnId, uid: &str, device: &str, token: &str) -> Bytes {
         token,
         client_key: "",
         peer_addr: "",
+        token_requirement: TokenRequirement::None,
     })
 }
 
@@ -264,7 +266,8 @@ fn connect_loads_rows_registers_and_responds() {
 
 #[test]
 fn wrong_token_is_refused_and_master_login_kicks() {
-    let rules = Rules { token_auth_on: true, ..Rules::default() };
+    let rules =
+        Rules { token_policy: TokenPolicy { token_auth_on: true, ..TokenPolicy::default() }, ..Rules::default() };
     let mut fixture = Fixture::new(rules).with_snapshot();
     fixture.deliver(Kind::Connect, connect(conn_id(1), "u1", "old", "x"), false);
     // Device first, then the user's info.
@@ -284,6 +287,40 @@ fn wrong_token_is_refused_and_master_login_kicks() {
     assert_eq!(
         fixture.out.take_actions(),
         [Action::Kick(conn_id(3), true, 2000), Action::Connack(conn_id(4), Reason::SUCCESS, 4)]
+    );
+}
+
+#[test]
+fn worker_without_tokens_checks_them_for_a_gateway_that_requires_them() {
+    let mut fixture = Fixture::new(Rules::default()).with_snapshot();
+    let marked = |conn, token| {
+        let body = connect(conn, "u1", "d", token);
+        let token_requirement = TokenRequirement::Always;
+        Encoder::default().encode(&Connect { token_requirement, ..Connect::decode(&body).unwrap() })
+    };
+    fixture.deliver(Kind::Connect, marked(conn_id(1), ""), false);
+    fixture.out.respond(&mut fixture.worker, device_row(0), (0, 0));
+    fixture.respond_not_found();
+    fixture.deliver(Kind::Connect, marked(conn_id(2), "t"), false);
+    assert_eq!(
+        fixture.out.take_actions(),
+        [Action::Connack(conn_id(1), Reason::AUTH_FAIL, 1), Action::Connack(conn_id(2), Reason::SUCCESS, 2)]
+    );
+}
+
+#[test]
+fn sign_out_reaches_a_session_that_is_reported_later_but_not_a_new_login() {
+    let mut fixture = Fixture::new(Rules::default());
+    fixture.deliver(Kind::Connect, connect(conn_id(2), "u1", "new", ""), false);
+    fixture.worker.kick_devices("u1", &[DeviceFlag(1)], crate::user::kick::ON_DEVICE_QUIT, NOW, &mut fixture.out);
+    fixture.deliver(Kind::SnapshotBegin, Bytes::new(), false);
+    fixture.deliver(Kind::SessionUp, session_up(conn_id(1), "u1"), false);
+    fixture.out.take_actions();
+    fixture.deliver(Kind::SnapshotEnd, Bytes::new(), false);
+    fixture.respond_not_found();
+    assert_eq!(
+        fixture.out.take_actions(),
+        [Action::Kick(conn_id(1), true, 2000), Action::Connack(conn_id(2), Reason::SUCCESS, 1)]
     );
 }
 
@@ -564,7 +601,8 @@ fn client_messages_have_nonzero_client_seq() {
 fn tokenless_visitor_can_only_send_to_own_channels() {
     const VISITOR: &str = "v1___vstr";
     let visitors = wk_types::visitors::Visitors::with_suffix("___vstr");
-    let mut fixture = Fixture::new(Rules { token_auth_on: true, visitors, ..Rules::default() }).with_snapshot();
+    let token_policy = TokenPolicy { token_auth_on: true, visitors_on: true, visitors };
+    let mut fixture = Fixture::new(Rules { token_policy, ..Rules::default() }).with_snapshot();
     fixture.deliver(Kind::Connect, connect(conn_id(1), VISITOR, "d", ""), false);
     fixture.respond_not_found();
     fixture.respond_not_found();

@@ -44,7 +44,8 @@ COPY scripts/entrypoint scripts/wget /usr/local/bin/
 COPY --from=build /out/bin/ /usr/local/bin/
 COPY --from=build /out/plugins/ /usr/lib/wukongim/plugins/
 COPY --from=build /out/doc/ /usr/share/doc/wukongim/
-# HOME also for `user:`; sockets lie in memory, so that the root file system may be read-only; WK_CONTAINER: the published ports say who may ask.
+# HOME also for `user:`; sockets lie in memory, so that the root file system may be read-only.
+# WK_CONTAINER: the node refuses to start without managerToken or httpAddr, because no backend could reach its API.
 ENV HOME=/root XDG_RUNTIME_DIR=/dev/shm WK_CONTAINER=1
 WORKDIR /home
 VOLUME /root/wukongim

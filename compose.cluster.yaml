@@ -1,4 +1,6 @@
-# Three nodes on this machine, to try a failover: `docker compose --file compose.cluster.yaml up`.
+# Three nodes on this machine, to try a failover:
+#   echo WK_CLUSTER_TOKEN=$(openssl rand -hex 16) >> .env
+#   docker compose --file compose.cluster.yaml up
 # For separate machines, see docs/operate/cluster.md.
 x-node: &node
   image: wukongim-rust
@@ -8,7 +10,10 @@ x-settings: &settings
   WK_MODE: release
   WK_CLUSTER_INITNODES: 1001@node1 1002@node2 1003@node3
   # Shared secret with which the nodes authenticate each other. Their port 11110 is not published.
-  WK_CLUSTER_TOKEN: ${WK_CLUSTER_TOKEN:-three nodes on one machine}
+  WK_CLUSTER_TOKEN: ${WK_CLUSTER_TOKEN:?write a random text of at least 16 characters into the file .env}
+  # All addresses of a container. The lines below publish the HTTP API only on 127.0.0.1, and the manager not at all.
+  WK_HTTPADDR: 0.0.0.0:5001
+  WK_MANAGER_ADDR: 0.0.0.0:5300
 services:
   node1:
     <<: *node

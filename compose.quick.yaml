@@ -10,6 +10,8 @@ services:
     ports:
       - "127.0.0.1:5172:5172"     # chat demo, /chatdemo
     environment:
+      WK_DEMO_ADDR: 0.0.0.0:5172  # the line above limits it to this machine
       WK_DEMO_ON: "true"
+      WK_DEMO_KILL: "true"        # visitors of the demo may kill workers
 volumes:
   data:

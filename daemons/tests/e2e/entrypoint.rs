@@ -120,6 +120,23 @@ async fn json_output_ends_with_the_reason_of_a_failure() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+async fn container_without_token_or_address_is_refused() -> anyhow::Result<()> {
+    let node = stopped_node().await?;
+    // Docker creates a folder if the file to mount is missing.
+    fs::create_dir_all(node.dir().join("wukongim/wk.yaml"))?;
+    let mut command = entrypoint(&node, "text", "wukongim/wk.yaml")?;
+    command.arg("--ignoreMissingConfig").env("WK_CONTAINER", "1");
+    command.env("WK_SUPERVISOR_RUNTIMEDIR", node.dir().join("run"));
+    let code = wait_exit(command.spawn()?).await?;
+    let text = output(&node)?;
+    assert_eq!(code, Some(78), "{text}");
+    for variable in ["WK_MANAGERTOKEN", "WK_HTTPADDR"] {
+        assert!(text.contains(variable), "{text}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn stalled_or_closed_output_does_not_block_the_node() -> anyhow::Result<()> {
     let node = stopped_node().await?;
     for is_closed in [false, true] {

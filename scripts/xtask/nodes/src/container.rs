@@ -17,10 +17,12 @@ use xtask::workspace::root;
 
 mod archive;
 mod cluster;
+mod compose;
 mod docker_defaults;
 mod image;
 mod node;
 
+pub(crate) use compose::compose_env;
 pub(crate) use image::Image;
 pub(crate) use node::{ContainerNode, RunOptions};
 
@@ -32,6 +34,8 @@ const ORIGINAL_ENV: &str = "WK_CLUSTER_NODEID=1001 WK_MODE=release WK_STRESS=tru
     WK_CLUSTER_SERVERADDR=node1.wk.local:11110 WK_CLUSTER_APIURL=http://node1.wk.local:5001 \
     WK_TRACE_PROMETHEUSAPIURL=http://prometheus.wk.local:9090 WK_TRACE_ENDPOINT=http://jaeger.wk.local:4318 \
     TZ=Asia/Shanghai";
+/// Variables that such a file needs in addition, to go on without any token (`docs/start/install.md`).
+const ADDED_ENV: &str = "WK_HTTPADDR=0.0.0.0:5001 WK_MANAGER_ADDR=0.0.0.0:5300 WK_TOKENAUTHON=false";
 
 /// Request for a WebSocket.
 const WS_UPGRADE_REQUEST: &[u8] =
@@ -60,8 +64,20 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     if options.cluster {
         return cluster::test_failover(&image, work_dir.path());
     }
-    let run_options = |name: &str| RunOptions { volume: work_dir.path().join(name), ..RunOptions::default() };
+    let env = compose_env("compose.yaml")?;
+    let run_options =
+        |name: &str| RunOptions { volume: work_dir.path().join(name), env: env.clone(), ..RunOptions::default() };
     let mut steps = Steps::default();
+    steps.run("compose.quick.yaml", || test_quick_compose(&image, &run_options("quick")));
+    steps.run("neither a token nor an address for the API", || {
+        let run_options = RunOptions { env: Vec::new(), ..run_options("bare") };
+        expect_refusal(&image, &run_options, &["WK_MANAGERTOKEN", "WK_HTTPADDR"])
+    });
+    steps.run("a forgotten token", || {
+        let run_options = run_options("forgotten");
+        start_and_stop(&image, &with_env(&run_options, "WK_MANAGERTOKEN=fH3nJ8cYd5GsA6uE"))?;
+        expect_refusal(&image, &with_env(&run_options, "WK_MANAGERTOKEN="), &["managerToken"])
+    });
     steps.run("a compose file of the original", || test_original_compose(&image, &run_options("compose")));
     steps.run("a volume of another user", || {
         let run_options = run_options("foreign");
@@ -106,6 +122,36 @@ fn build_image(options: &Options) -> anyhow::Result<Image> {
     image
 }
 
+/// Adds or replaces variables, which are separated by white space.
+fn with_env(run_options: &RunOptions, variables: &str) -> RunOptions {
+    let mut run_options = run_options.clone();
+    for variable in variables.split_whitespace() {
+        run_options.env.retain(|old| old.split('=').next() != variable.split('=').next());
+        run_options.env.push(variable.to_owned());
+    }
+    run_options
+}
+
+/// Checks that the container refuses its configuration, with a message that has all these words.
+fn expect_refusal(image: &Image, run_options: &RunOptions, words: &[&str]) -> anyhow::Result<()> {
+    let mut node = ContainerNode::spawn(image, run_options)?;
+    let status = node.wait_exit()?;
+    let log = node.log();
+    ensure!(status.code() == Some(78), "the container ended with {status}\n{log}");
+    ensure!(words.iter().all(|word| log.contains(word)), "the refusal lacks one of {words:?}\n{log}");
+    Ok(())
+}
+
+/// Tests that the ports which the file publishes answer from outside the container. `run_options` are those of the file
+/// that it extends.
+fn test_quick_compose(image: &Image, run_options: &RunOptions) -> anyhow::Result<()> {
+    let mut node = ContainerNode::start(image, &with_env(run_options, &compose_env("compose.quick.yaml")?.join(" ")))?;
+    node.wait_until("the demo answers", |node| Ok(curl(node, "5172/chatdemo", &[]).is_ok()))?;
+    node.wait_until("it is ready", |node| Ok(curl(node, "5300/readyz", &[]).is_ok()))?;
+    check_ports(&node)?;
+    send_message(&node).map(drop)
+}
+
 /// Starts and stops a container.
 fn start_and_stop(image: &Image, run_options: &RunOptions) -> anyhow::Result<()> {
     stop_gracefully(&mut ContainerNode::start(image, run_options)?)
@@ -117,11 +163,13 @@ fn stop_gracefully(node: &mut ContainerNode) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Tests a container with the settings of the original's compose file: start, health check, requests from outside,
-/// kill, restart and stop.
+/// Tests a container with the settings of the original's compose file: refusal, start, health check, requests from
+/// outside, kill, restart and stop.
 fn test_original_compose(image: &Image, run_options: &RunOptions) -> anyhow::Result<()> {
-    let run_options =
-        RunOptions { env: ORIGINAL_ENV.split_whitespace().map(str::to_owned).collect(), ..run_options.clone() };
+    let original = with_env(&RunOptions { env: Vec::new(), ..run_options.clone() }, ORIGINAL_ENV);
+    expect_refusal(image, &original, &["stress"])?;
+    expect_refusal(image, &with_env(&original, "WK_TOKENAUTHON=false"), &["WK_HTTPADDR"])?;
+    let run_options = with_env(&original, ADDED_ENV);
     // If the file to mount is missing, Docker creates a folder with its name.
     fs::create_dir_all(run_options.volume.join("wk.yaml"))?;
     let mut node = ContainerNode::start(image, &run_options)?;
@@ -217,7 +265,8 @@ fn test_config_file(image: &Image, run_options: &RunOptions) -> anyhow::Result<(
         "mode: \"release\"\nrootDir: \"./wukongimdata\"\nhttpAddr: \"0.0.0.0:5009\"\nmanagerToken: secret\n",
     )?;
     fs::set_permissions(&file, fs::Permissions::from_mode(0o600))?;
-    let node = ContainerNode::start(image, &RunOptions { config_file: Some(file), ..run_options.clone() })?;
+    let run_options = RunOptions { config_file: Some(file), env: Vec::new(), ..run_options.clone() };
+    let node = ContainerNode::start(image, &run_options)?;
     let response = curl(&node, "5009/health", &["--header", "token: secret"])?;
     ensure!(response.contains("ok"), "{response}");
     ensure!(run_options.volume.join("wukongimdata/data/cluster").is_dir(), "the data is not on the volume");
@@ -227,8 +276,7 @@ fn test_config_file(image: &Image, run_options: &RunOptions) -> anyhow::Result<(
 /// Tests that all output of the container is JSON, including the warning of the entrypoint about a missing file.
 fn test_json_logs(image: &Image, run_options: &RunOptions) -> anyhow::Result<()> {
     fs::create_dir_all(run_options.volume.join("wk.yaml"))?;
-    let run_options = RunOptions { env: vec!["WK_LOG_FORMAT=json".into()], ..run_options.clone() };
-    let mut node = ContainerNode::start(image, &run_options)?;
+    let mut node = ContainerNode::start(image, &with_env(run_options, "WK_LOG_FORMAT=json"))?;
     stop_gracefully(&mut node)?;
     let log = node.log();
     let mut lines: Vec<Value> = Vec::new();
@@ -249,8 +297,7 @@ fn test_backtrace(image: &Image, run_options: &RunOptions) -> anyhow::Result<()>
         let symbols = Command::new("nm").arg(image.rootfs.join(program)).output().context("run nm")?.stdout;
         ensure!(String::from_utf8_lossy(&symbols).contains("wk_"), "{program} has no symbols");
     }
-    let env = vec!["WK_MODE=test".into(), "WK_FAULT_REEXEC=pack:panic".into()];
-    let mut node = ContainerNode::start(image, &RunOptions { env, ..run_options.clone() })?;
+    let mut node = ContainerNode::start(image, &with_env(run_options, "WK_MODE=test WK_FAULT_REEXEC=pack:panic"))?;
     // The gateway panics when it saves its state.
     node.exec(&["wkctl", "roll", "gateway"])?;
     node.wait_until("`docker logs` shows a backtrace with names", |node| Ok(node.log().contains(": wk_gateway::")))

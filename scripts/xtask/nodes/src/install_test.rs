@@ -5,6 +5,7 @@
 //! The programs are built only once, by `scripts/up` in the first test. The development profile is enough, because
 //! speed is not tested.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use xtask::steps::{Steps, run_quiet};
 use xtask::workspace::root;
 use xtask::{deb, e2e, rootfs};
 
-use crate::container::{ContainerNode, Image, RunOptions};
+use crate::container::{ContainerNode, Image, RunOptions, compose_env};
 use crate::release;
 
 mod nspawn;
@@ -31,6 +32,7 @@ const PACKAGE_SCRIPT: &str = "export DEBIAN_FRONTEND=noninteractive
 cd /in && sha256sum --check --ignore-missing SHA256SUMS
 apt-get update -qq && apt-get install -y -qq --no-install-recommends ./wukongim_*.deb >/dev/null
 test -e /usr/share/doc/wukongim/LICENSE
+test -e /usr/share/doc/wukongim/CHANGELOG.md
 test -x /usr/lib/wukongim/plugins/assistant.wkp
 HOME=/var/lib/wukongim exec setpriv --reuid=wukongim --regid=wukongim --init-groups wksupervisor run --config \
 /etc/wukongim/wukongim.yaml";
@@ -103,7 +105,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     });
     steps.run("its image, with Docker's restrictions", || {
         test_image(&files, |node| {
-            chat_test.run_against(&format!("ws://{}:5200", node.address()))?;
+            chat_test.run_against((node.address(), 5200).into(), (node.address(), 5001).into())?;
             run_requests_in_image(node)
         })
     });
@@ -130,7 +132,8 @@ fn test_image(files: &Path, test: impl FnOnce(&ContainerNode) -> anyhow::Result<
     let [_, _, image, ..] = release::artifact_names();
     let image = Image::load(&files.join(image))?;
     let work_dir = tempfile::tempdir()?;
-    let options = RunOptions { volume: work_dir.path().join("volume"), ..RunOptions::default() };
+    let env = compose_env("compose.yaml")?;
+    let options = RunOptions { volume: work_dir.path().join("volume"), env, ..RunOptions::default() };
     let node = ContainerNode::start(&image, &options)?;
     test(&node).with_context(|| node.log())
 }
@@ -181,7 +184,7 @@ fn toolchain_binds(root: &Path, cache: &Path, target: &Path) -> anyhow::Result<V
     ])
 }
 
-/// Chat of two users with the published JavaScript client.
+/// Chat of two users with the published JavaScript client. They get their tokens through the backend API.
 struct ChatTest {
     sdks: PathBuf,
 }
@@ -192,11 +195,12 @@ impl ChatTest {
     }
 
     fn run_on(&self, container: &NspawnContainer) -> anyhow::Result<()> {
-        self.run_against(&format!("ws://{}", container.ws_addr())).with_context(|| container.log())?;
+        self.run_against(container.ws_addr(), container.api_addr()).with_context(|| container.log())?;
         run_requests_in(container)
     }
 
-    fn run_against(&self, address: &str) -> anyhow::Result<()> {
-        run_quiet(Command::new(self.sdks.join("node")).arg(self.sdks.join("chat.mjs")).arg(address))
+    fn run_against(&self, ws: SocketAddr, api: SocketAddr) -> anyhow::Result<()> {
+        let urls = [format!("ws://{ws}"), format!("http://{api}")];
+        run_quiet(Command::new(self.sdks.join("node")).arg(self.sdks.join("chat.mjs")).args(urls))
     }
 }

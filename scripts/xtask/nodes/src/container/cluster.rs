@@ -1,19 +1,17 @@
 //! Tests `compose.cluster.yaml` without Docker: starts its services as containers with their settings, then kills the
 //! node that serves.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use serde::Deserialize;
 use serde_json::Value;
 use wk_testkit::network::Network;
 use wk_testkit::poll::{Attempt, Poller};
-use xtask::workspace::root;
 
+use super::compose::Compose;
 use super::{ContainerNode, Image, RunOptions, send_message, stored_message_ids};
 
 const COMPOSE_FILE: &str = "compose.cluster.yaml";
@@ -21,40 +19,10 @@ const COMPOSE_FILE: &str = "compose.cluster.yaml";
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Parts of the file that this test uses.
-#[derive(Debug, Deserialize)]
-struct Compose {
-    services: BTreeMap<String, Service>,
-    volumes: BTreeMap<String, Option<()>>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Service {
-    image: String,
-    /// Set if Docker builds the image for this service.
-    build: Option<Value>,
-    ports: Vec<String>,
-    environment: BTreeMap<String, String>,
-    volumes: Vec<String>,
-}
-
-/// Replaces `${NAME:-text}` by the text, as if the variable was not set.
-fn expand_defaults(text: &str) -> String {
-    let mut parts = text.split("${");
-    let mut expanded = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let (variable, rest) = part.split_once('}').unwrap_or((part, ""));
-        expanded.push_str(variable.split_once(":-").map_or("", |(_, default)| default));
-        expanded.push_str(rest);
-    }
-    expanded
-}
-
 /// Reads the compose file. Fails if two services publish the same port, or build the same image. Compose builds images
 /// in parallel, so two builds with the same name can conflict.
 fn read_compose() -> anyhow::Result<Compose> {
-    let compose: Compose = serde_saphyr::from_str(&fs::read_to_string(root().join(COMPOSE_FILE))?)
-        .with_context(|| format!("read {COMPOSE_FILE}"))?;
+    let compose = Compose::read(COMPOSE_FILE)?;
     let ports: Vec<&str> = compose
         .services
         .values()
@@ -92,8 +60,8 @@ pub(super) fn test_failover(image: &Image, work_dir: &Path) -> anyhow::Result<()
             volume.is_some_and(|(volume, _)| compose.volumes.contains_key(volume)),
             "{name} has no volume of its own"
         );
-        let env =
-            service.environment.iter().map(|(name, value)| format!("{name}={}", expand_defaults(value))).collect();
+        let mut env = service.env();
+        env.push("WK_CLUSTER_TOKEN=kR7vQ2mXp9LtW4zB".into());
         // With Docker, each container has its own root file system. Here they share one.
         let run_options = RunOptions {
             volume: work_dir.join(name),
@@ -150,11 +118,5 @@ mod tests {
             .map(|service| service.image.as_str())
             .collect();
         assert!(compose.services.values().all(|service| built.contains(service.image.as_str())));
-    }
-
-    #[test]
-    fn variables_expand_to_defaults() {
-        assert_eq!(expand_defaults("ws://${WK_EXTERNAL_IP:-127.0.0.1}:5200"), "ws://127.0.0.1:5200");
-        assert_eq!(expand_defaults("1001@node1"), "1001@node1");
     }
 }

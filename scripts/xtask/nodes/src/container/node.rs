@@ -110,6 +110,11 @@ impl ContainerNode {
         if !output.status.success() {
             bail!("the container has gone: {}", String::from_utf8_lossy(&output.stderr));
         }
+        self.wait_exit()
+    }
+
+    /// Waits for the end of the container.
+    pub(crate) fn wait_exit(&mut self) -> anyhow::Result<ExitStatus> {
         self.wait_until("it ends", |node| Ok(node.process.try_wait()?.is_some()))?;
         Ok(self.process.wait()?)
     }

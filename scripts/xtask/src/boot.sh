@@ -60,7 +60,7 @@ pings=100
 client_begin() {
   exec 7<>/dev/tcp/127.0.0.1/5100 || fail "no connection"
   cat <&7 >/tmp/client & client=$!
-  printf '{"jsonrpc":"2.0","method":"connect","id":1,"params":{"uid":"stayer","deviceId":"d1","deviceFlag":1}}' >&7
+  printf '{"jsonrpc":"2.0","method":"connect","id":1,"params":{"uid":"stayer","token":"issued","deviceId":"d1","deviceFlag":1}}' >&7
   until_ok 20 grep -q '"id":1,"result"' /tmp/client
 }
 client_alive() {
@@ -71,10 +71,10 @@ client_alive() {
 client_end() { exec 7>&-; kill "$client" 2>/dev/null; wait "$client" 2>/dev/null; }
 # journal ARGUMENT...: prints the journal, after everything that was logged until now has been written.
 journal() { journalctl --sync; journalctl --no-pager "$@"; }
-# logs_in UID: whether a new connection can log in.
+# logs_in DEVICE TOKEN: whether a new connection of the user comer can log in.
 logs_in() {
   exec 8<>/dev/tcp/127.0.0.1/5100 || return 1
-  printf '{"jsonrpc":"2.0","method":"connect","id":1,"params":{"uid":"%s","deviceId":"d1","deviceFlag":1}}' "$1" >&8
+  printf '{"jsonrpc":"2.0","method":"connect","id":1,"params":{"uid":"comer","deviceId":"%s","token":"%s","deviceFlag":1}}' "$1" "$2" >&8
   [ "$(timeout 20 head -c 32 <&8)" = '{"jsonrpc":"2.0","id":1,"result"' ]; local ok=$?
   exec 8>&-
   return $ok
@@ -87,7 +87,7 @@ arrivals() {
     exec 7>&-
     good=0
     while [ ! -e /tmp/arrivals.stop ]; do
-      logs_in "comer$good" || echo "login $good" >>/tmp/arrivals.bad
+      logs_in "d$good" issued || echo "login $good" >>/tmp/arrivals.bad
       answers_200 5001 GET /health || echo "request $good" >>/tmp/arrivals.bad
       good=$((good + 1)); echo $good >/tmp/arrivals.new; mv /tmp/arrivals.new /tmp/arrivals.good
     done
@@ -137,7 +137,7 @@ has_low_priority() { ps -L -o ni= -p "$(of_ours -o -f "$1")" | grep -q '^ *[1-9]
 # lowers_priorities APPLY: checks the cluster daemon, and the api with a port for clients. APPLY is a command that
 # applies the configuration.
 lowers_priorities() {
-  configure $'tokenAuthOn: true\nclients: {addr: "127.0.0.1:5400"}'
+  configure 'clients: {addr: "127.0.0.1:5400"}'
   eval "$1" >/dev/null || fail "$1"
   for name in wk-api wk-cluster; do until_ok 10 has_low_priority $name; done
   configure ''
@@ -176,6 +176,7 @@ step "install"
 systemctl --version | head -n 1
 dpkg -i /wk/in/wukongim.deb || fail "dpkg -i"
 for page in wkctl wksupervisor; do [ -s /usr/share/man/man1/$page.1 ] || [ -s /usr/share/man/man1/$page.1.gz ] || fail "no page $page"; done
+[ -s /usr/share/doc/wukongim/CHANGELOG.md ] || fail "no changelog"
 for program in wkctl wksupervisor; do [ -s /usr/share/bash-completion/completions/$program ] || fail "no completion of $program"; done
 systemd-analyze verify --man=no /usr/lib/systemd/system/wukongim.{service,target} /usr/lib/systemd/system/wk-*.socket 2>&1 | grep -E 'wukongim|wk-' && fail "verify"
 ! systemctl -q is-active wukongim.service || fail "runs before it was started"
@@ -211,6 +212,10 @@ until_ok 20 is_ready
 wkctl status
 until_ok 20 answers_200 5300 GET /readyz
 send 1
+! logs_in d0 '' || fail "a client logs in without a token"
+for uid in stayer comer; do
+  until_ok 20 answers_200 5001 POST /user/token "{\"uid\":\"$uid\",\"token\":\"issued\",\"device_flag\":1,\"device_level\":0}"
+done
 client_begin
 
 exits 0 'a supervisor runs this node' wksupervisor check --config /etc/wukongim/wukongim.yaml
@@ -622,17 +627,28 @@ until_ok 20 answers_200 5300 GET /readyz
 send 7
 in_history "$(printf 'message 1' | base64)" || fail "the first message is lost: $(cat /tmp/history)"
 
+step "data of 0.7 have no record: the upgrade prints the lines without which the start is refused"
+systemctl stop wukongim && rm /var/lib/wukongim/data/supervisor/protections || fail "no record"
+exits 0 'tokenAuthOn: false' dpkg -i /wk/in/wukongim.deb
+! systemctl start wukongim 2>/dev/null || fail "the node starts, and locks out its users"
+configure 'tokenAuthOn: false'
+systemctl start wukongim || fail "start"
+until_ok 20 is_ready
+until_ok 20 logs_in d0 ''
+
 step "remove while it runs, then purge"
 dpkg -r wukongim || fail "dpkg -r"
 nothing_left
 [ -d /var/lib/wukongim ] || fail "removing took the data"
 ! ls /usr/lib/systemd/system/wk-* /usr/bin/wk* 2>/dev/null || fail "files are left"
-dpkg -P wukongim || fail "dpkg -P"
-[ ! -e /var/lib/wukongim ] && [ ! -e /var/log/wukongim ] && [ ! -e /etc/wukongim ] || fail "the purge left data"
+exits 0 '/var/lib/wukongim is kept' dpkg -P wukongim
+[ "$(stat -c %U /var/lib/wukongim/data)" = wukongim ] || fail "the purge took the data, or their owner"
+[ ! -e /var/log/wukongim ] && [ ! -e /etc/wukongim ] || fail "the purge left logs or settings"
 [ "$(ls /var/backups/wukongim | wc -l)" = 2 ] || fail "the purge took the backups"
 # Debian policy: the account is kept, because files elsewhere may belong to it.
 left=$(find / -xdev \( -name '*wukongim*' -o -name 'wk-*' -o -name 'wksupervisor*' -o -name 'wkctl*' \) ! -path '/proc/*' ! -path '/sys/*' ! -path '*/wk-boot*' \
-  ! -path '/tmp/*' ! -path '/var/log/journal/*' ! -path '/run/log/*' ! -path '/usr/share/doc/*' ! -path '/wk/*' ! -path '/var/backups/*' 2>/dev/null)
+  ! -path '/tmp/*' ! -path '/var/log/journal/*' ! -path '/run/log/*' ! -path '/usr/share/doc/*' ! -path '/wk/*' ! -path '/var/backups/*' \
+  ! -path '/var/lib/wukongim*' 2>/dev/null)
 [ -z "$left" ] || fail "the purge left $left"
 getent passwd wukongim >/dev/null || fail "the account is gone"
 

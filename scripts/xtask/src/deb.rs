@@ -146,3 +146,16 @@ pub fn cache_dir() -> anyhow::Result<PathBuf> {
         std::env::var("WK_CACHE").or_else(|_| std::env::var("HOME").map(|home| format!("{home}/.cache/wukongim")));
     Ok(PathBuf::from(dir.context("no HOME")?))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// If this file differs from that of the installed release, dpkg asks everybody who has edited theirs whether to
+    /// replace it, and replaces an unedited one without asking. A new key could then change how a node runs.
+    #[test]
+    fn configuration_file_is_that_of_earlier_releases() {
+        let checksum = stdout_of(Command::new("md5sum").arg(root().join("systemd/debian/wukongim.yaml"))).unwrap();
+        assert!(checksum.starts_with("72e9f9bcb3311f458de267f15a1326df "), "{checksum}");
+    }
+}

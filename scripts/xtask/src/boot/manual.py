@@ -37,7 +37,7 @@ USERS = ["ann", "ben", "cat"]
 MEMBER = "alice"
 MEMBER_COMMANDS = [
     "wkctl status",
-    "wkctl check --production",
+    "wkctl check",
     "wkctl nodes",
     "wkctl locks",
     "wkctl plugins",
@@ -173,6 +173,7 @@ def try_single_node(host: Host) -> None:
     check_upgrade_keeps_file(host)
     expect("run this as root", host.shell(as_member("wksupervisor init"), exit_code=77))
     host.shell(line(INSTALL, "systemctl enable"))
+    check_login_needs_token(host)
     expect("is running", host.shell(init, exit_code=75))
     host.shell("systemctl stop wukongim")
     expect("/var/lib/wukongim/data has data", host.shell(init, exit_code=78))
@@ -192,7 +193,11 @@ def try_single_node(host: Host) -> None:
 
 
 def reinstall(host: Host) -> None:
-    host.shell(f"dpkg -P wukongim && dpkg -i {PACKAGE}")
+    """A purge keeps the data. They do not start with the package's file, which lacks their token."""
+    expect("rm -r /var/lib/wukongim", host.shell("dpkg -P wukongim"))
+    host.shell(f"dpkg -i {PACKAGE}")
+    expect("managerToken", host.shell("wksupervisor check", exit_code=78))
+    host.shell("find /var/lib/wukongim -mindepth 1 -delete")
 
 
 def install_certificate(host: Host) -> str:

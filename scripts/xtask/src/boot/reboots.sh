@@ -16,6 +16,7 @@ first_boot() {
   dpkg -i /wk/in/wukongim.deb || fail "dpkg -i"
   exits 0 'started wukongim.service' wkctl start
   systemctl enable --now wukongim || fail "enable"
+  in_history "$(printf 'message 7' | base64)" || fail "the purge has lost a message"
   send 8
   wkctl scale worker.user=+1 || fail "wkctl scale"
   reboot_into boot_with_service

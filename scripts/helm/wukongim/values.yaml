@@ -9,9 +9,11 @@ image:
 imagePullSecrets: []
 
 # Any keys of wukongim.yaml, except the listening addresses and the members of the cluster, which the chart sets.
-# Quote the key "on", because Helm reads it as true.
+# Quote the key "on", because Helm reads it as true. To drop a protection such as hooks.beforeSend.url, set it to "" or
+# false: without the key, the pods refuse to start (docs/operate/production.md).
 config:
   mode: release
+  # Both keys must be written, because pods with the data of 0.7 or older refuse to start without them.
   tokenAuthOn: true
   customerService:
     visitorsOn: false             # true: names that end with ___vstr log in without a token
@@ -46,6 +48,7 @@ resources:
 # The Jobs that run before an upgrade. They do not inherit podLabels and podAnnotations, which may inject a sidecar that
 # never ends. The pod for a restore gets these labels and annotations too.
 hooks:
+  check: true                     # false: `helm upgrade` does not try the new settings with the new image first
   resources: {}                   # not set: requests of 10m and 16Mi, limits of 200m and 64Mi
   podLabels: {}
   podAnnotations: {}

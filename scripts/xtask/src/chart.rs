@@ -13,6 +13,7 @@ use crate::build::{Profile, build_programs};
 use crate::steps::{Steps, run_quiet, stdout_of};
 use crate::workspace::{VERSION, root};
 
+mod check_hook;
 mod pod_settings;
 mod quorum_hook;
 mod values;
@@ -38,6 +39,11 @@ impl Manifests {
     /// Lints the chart with these arguments for Helm, and renders it.
     fn render(package: &Path, args: &[&str]) -> anyhow::Result<Self> {
         stdout_of(helm().args(["lint", "--strict"]).arg(package).args(args))?;
+        Self::template(package, args)
+    }
+
+    /// Renders the chart. Unlike the linter, this takes `--is-upgrade`.
+    fn template(package: &Path, args: &[&str]) -> anyhow::Result<Self> {
         let text = stdout_of(helm().args(["template", "chat", "--namespace", "im"]).arg(package).args(args))?;
         Ok(Self(serde_saphyr::from_multiple(&text).context("read the output of helm template")?))
     }
@@ -56,13 +62,17 @@ impl Manifests {
         self.0.iter().find(|object| object["kind"] == kind).with_context(|| format!("there is no {kind}"))
     }
 
+    fn config_text(&self) -> anyhow::Result<&str> {
+        self.object("ConfigMap")?["data"]["wk.yaml"].as_str().context("the ConfigMap has no wk.yaml")
+    }
+
     /// Checks the settings of each pod of the StatefulSet.
     fn check_nodes(&self, bin_dir: &Path) -> anyhow::Result<()> {
         let set = self.object("StatefulSet")?;
-        let config_map = self.object("ConfigMap")?;
+        let config = self.config_text()?;
         let name = set["metadata"]["name"].as_str().context("the StatefulSet has no name")?;
         (0..set["spec"]["replicas"].as_u64().context("the StatefulSet has no size")?).try_for_each(|ordinal| {
-            pod_settings::check(bin_dir, &format!("{name}-{ordinal}"), &set["spec"]["template"]["spec"], config_map)
+            pod_settings::check(bin_dir, &format!("{name}-{ordinal}"), &set["spec"]["template"]["spec"], config)
         })
     }
 }
@@ -89,7 +99,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     steps.run("a restore starts no node", || {
         let manifests = Manifests::render(&package, &["--set", "restore=true"])?;
         ensure!(manifests.object("StatefulSet").is_err(), "there is a StatefulSet");
-        pod_settings::check(&bin_dir, "restore", &manifests.object("Pod")?["spec"], manifests.object("ConfigMap")?)
+        pod_settings::check(&bin_dir, "restore", &manifests.object("Pod")?["spec"], manifests.config_text()?)
     });
     steps.run("scaling from 3 to 16 restarts no pod", || {
         let mut templates = BTreeSet::new();
@@ -104,6 +114,9 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         let hook = |args| Manifests::render(&package, args).map(|all| all.0.into_iter().find(quorum_hook::is_hook));
         ensure!(hook(&["--set", "allowUnreadyPods=true"])?.is_none(), "the override has no effect");
         quorum_hook::check(&hook(&["--set", "replicas=3"])?.context("there is no hook")?)
+    });
+    steps.run("an upgrade is refused if the new pods would refuse their settings", || {
+        check_hook::check(&package, &bin_dir)
     });
     steps.run("tokens are required unless a value says otherwise", || values::tokens(&package));
     steps.run("hooks fit quotas and policies", || values::hooks(&package));

@@ -23,7 +23,7 @@ app.kubernetes.io/name: {{ .Chart.Name }}
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
-{{/* Selects the nodes, but not the pods for a scale-down or a restore. */}}
+{{/* Selects the nodes, but not the pods of hooks or of a restore. */}}
 {{- define "wukongim.nodeLabels" -}}
 {{ include "wukongim.releaseLabels" . }}
 app.kubernetes.io/component: node
@@ -85,6 +85,10 @@ cluster:
 {{- define "wukongim.config" -}}
 {{- /* Repeats values.yaml, because `helm upgrade --reuse-values` ignores the defaults of a new chart. */ -}}
 {{- $config := dict "customerService" (dict "visitorsOn" false) -}}
+{{- /* The data remember that they had a token. Only an empty text in the file drops it. */ -}}
+{{- if .Values.apiWithoutToken -}}
+{{- $_ := set $config "managerToken" "" -}}
+{{- end -}}
 {{- with .Values.ingress -}}
 {{- if and .enabled .tlsSecretName -}}
 {{- $_ := set $config "external" (dict "wssAddr" (printf "wss://%s" .host)) -}}
@@ -92,7 +96,14 @@ cluster:
 {{- $_ := set $config "external" (dict "wsAddr" (printf "ws://%s" .host)) -}}
 {{- end -}}
 {{- end -}}
-{{- mergeOverwrite $config (deepCopy .Values.config) (include "wukongim.fixedConfig" . | fromYaml) | toYaml -}}
+{{- $config = mergeOverwrite $config (deepCopy .Values.config) (include "wukongim.fixedConfig" . | fromYaml) -}}
+{{- /* No hook can see whether the data are of 0.7 or older, so the keys that such data need are always required. */ -}}
+{{- range $value := list $config.tokenAuthOn ($config.customerService).visitorsOn -}}
+{{- if not (has (toString $value | lower) (list "true" "false")) -}}
+{{- fail "set config.tokenAuthOn and config.customerService.visitorsOn to true or false. Without them, 0.7 ran as with tokenAuthOn: false and visitorsOn: true" -}}
+{{- end -}}
+{{- end -}}
+{{- toYaml $config -}}
 {{- end }}
 
 {{/* Fields that all pods share. */}}
@@ -119,10 +130,9 @@ securityContext:
   capabilities: {drop: [ALL]}
 {{- end }}
 
-{{/* Settings and files of a node. The pod for a restore has them too, so that it writes where the node reads. */}}
+{{/* Settings and files of a node. */}}
 {{- define "wukongim.nodeContainerFields" -}}
 {{ include "wukongim.containerFields" . }}
-resources: {{- toYaml .Values.resources | nindent 2 }}
 env:
   - name: WK_CLUSTER_TOKEN_FILE
     value: /etc/wukongim/secrets/clusterToken
@@ -163,6 +173,11 @@ volumeMounts:
   {{- end }}
 {{- end }}
 
+{{/* Settings and files of the first node, for a pod with another name: that of a restore, or of the hook `check`. */}}
+{{- define "wukongim.firstNodeContainerFields" -}}
+{{ include "wukongim.nodeContainerFields" . | replace "$(POD_NAME)" (printf "%s-0" (include "wukongim.name" .)) }}
+{{- end }}
+
 {{/* Container that makes the backups. It finds the sockets of the node in /dev/shm, which a pod shares. The defaults
 repeat values.yaml, for `helm upgrade --reuse-values`. */}}
 {{- define "wukongim.backupContainer" -}}
@@ -191,10 +206,8 @@ repeat values.yaml, for `helm upgrade --reuse-values`. */}}
     - {name: backup-tmp, mountPath: /tmp}
 {{- end }}
 
-{{/* Volumes of a node, except its claim. */}}
+{{/* Volumes of a node, except `data` and `config`. */}}
 {{- define "wukongim.nodeVolumes" -}}
-- name: config
-  configMap: {name: {{ include "wukongim.name" . }}}
 - name: secrets
   secret: {secretName: {{ include "wukongim.secretName" . }}, defaultMode: 0440}
 {{- with .Values.tls.secretName }}

@@ -6,6 +6,10 @@ and takes no new values, so the quorum is not checked for it. */}}
 {{- end }}
 {{- /* `helm upgrade --reuse-values` ignores the defaults of a new chart, so they are here. */}}
 {{- $options := .Values.hooks | default dict }}
+{{- /* Only for `helm upgrade`. Argo CD runs hooks before its first sync too, when the node's Secrets may not exist. */}}
+{{- if and .Release.IsUpgrade (dig "check" true $options) }}
+{{- $_ := set $hooks "check" "pre-upgrade" }}
+{{- end }}
 {{- $resources := dict "requests" (dict "cpu" "10m" "memory" "16Mi") "limits" (dict "cpu" "200m" "memory" "64Mi") }}
 {{- range $hook, $events := $hooks }}
 ---
@@ -16,7 +20,7 @@ metadata:
   labels: {{- include "wukongim.labels" $ | nindent 4 }}
   annotations:
     helm.sh/hook: {{ $events }}
-    helm.sh/hook-weight: {{ eq $hook "quorum" | ternary 0 1 | quote }}
+    helm.sh/hook-weight: {{ eq $hook "scale-down" | ternary 1 0 | quote }}
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   backoffLimit: 0
@@ -26,7 +30,12 @@ spec:
     metadata:
       {{- $labels := set (include "wukongim.releaseLabels" $ | fromYaml) "app.kubernetes.io/component" $hook }}
       labels: {{- merge $labels ($options.podLabels | default dict) | toYaml | nindent 8 }}
-      {{- with $options.podAnnotations }}
+      {{- $annotations := deepCopy ($options.podAnnotations | default dict) }}
+      {{- if eq $hook "check" }}
+      {{- /* The ConfigMap still has the old settings while the hooks run. */}}
+      {{- $_ := set $annotations "wukongim/config" (include "wukongim.config" $) }}
+      {{- end }}
+      {{- with $annotations }}
       annotations: {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
@@ -35,8 +44,21 @@ spec:
       terminationGracePeriodSeconds: 1
       containers:
         - name: {{ $hook }}
-          {{- include "wukongim.containerFields" $ | nindent 10 }}
           resources: {{- $options.resources | default $resources | toYaml | nindent 12 }}
+      {{- if eq $hook "check" }}
+          {{- include "wukongim.firstNodeContainerFields" $ | nindent 10 }}
+          # Its warnings about memory and disk are about this Job, and do not fail it.
+          command: [wksupervisor, check, --config, /etc/wukongim/config/wk.yaml]
+          workingDir: /root/wukongim
+          terminationMessagePolicy: FallbackToLogsOnError
+      volumes:
+        - {name: data, emptyDir: {}}
+        - name: config
+          downwardAPI:
+            items: [{path: wk.yaml, fieldRef: {fieldPath: "metadata.annotations['wukongim/config']"}}]
+        {{- include "wukongim.nodeVolumes" $ | nindent 8 }}
+      {{- else }}
+          {{- include "wukongim.containerFields" $ | nindent 10 }}
           command:
             - bash
             - -c
@@ -59,4 +81,5 @@ spec:
             items: [{key: managerToken, path: managerToken}, {key: managerPassword, path: managerPassword}]
             # Argo CD runs the hooks before its first sync too, when the Secret may not exist yet.
             optional: true
+      {{- end }}
 {{- end }}

@@ -19,12 +19,15 @@ spec:
   terminationGracePeriodSeconds: 1
   containers:
     - name: restore
-      {{- include "wukongim.nodeContainerFields" . | replace "$(POD_NAME)" (printf "%s-0" (include "wukongim.name" .)) | nindent 6 }}
+      {{- include "wukongim.firstNodeContainerFields" . | nindent 6 }}
+      resources: {{- toYaml .Values.resources | nindent 8 }}
       command: [sleep, infinity]
       workingDir: /root/wukongim
   volumes:
     - name: data
       persistentVolumeClaim: {claimName: data-{{ include "wukongim.name" . }}-0}
+    - name: config
+      configMap: {name: {{ include "wukongim.name" . }}}
     {{- include "wukongim.nodeVolumes" . | nindent 4 }}
 ---
 # The StatefulSet finds this claim by its name.

@@ -52,6 +52,7 @@ spec:
       containers:
         - name: wukongim
           {{- include "wukongim.nodeContainerFields" . | nindent 10 }}
+          resources: {{- toYaml .Values.resources | nindent 12 }}
           args: [--config=/etc/wukongim/config/wk.yaml, --ignoreMissingConfig=false]
           ports:
             - {name: cluster, containerPort: 11110}
@@ -80,7 +81,10 @@ spec:
         {{- with .Values.extraContainers }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
-      volumes: {{- include "wukongim.nodeVolumes" . | nindent 8 }}
+      volumes:
+        - name: config
+          configMap: {name: {{ include "wukongim.name" . }}}
+        {{- include "wukongim.nodeVolumes" . | nindent 8 }}
         {{- if (.Values.backup).secretName }}
         - {name: backup-tmp, emptyDir: {}}
         {{- end }}

@@ -20,10 +20,15 @@ pub(super) fn tokens(package: &Path) -> anyhow::Result<()> {
         ("apiWithoutToken=true,networkPolicy.enabled=true", false, false),
     ] {
         let manifests = Manifests::render(package, &["--set", settings])?;
-        let config: Value = serde_saphyr::from_str(config_text(&manifests)?)?;
+        let config: Value = serde_saphyr::from_str(manifests.config_text()?)?;
         ensure!(config["customerService"]["visitorsOn"] == allows_visitors, "{settings} gives {config}");
+        ensure!((config["managerToken"] == "") != has_api_token, "{settings} gives {config}");
         let env = container(manifests.object("StatefulSet")?)["env"].to_string();
         ensure!(env.contains("WK_MANAGERTOKEN_FILE") == has_api_token, "{settings} gives {env}");
+    }
+    for setting in ["config.tokenAuthOn=null", "config.tokenAuthOn=", "config.customerService.visitorsOn="] {
+        let unset = Manifests::template(package, &["--set", setting]);
+        ensure!(unset.is_err_and(|err| err.to_string().contains("tokenAuthOn: false")), "{setting} is accepted");
     }
     let open = Manifests::render(package, &["--set", "apiWithoutToken=true"]);
     ensure!(open.is_err_and(|err| err.to_string().contains("networkPolicy.enabled")), "the API is open to all pods");
@@ -81,7 +86,7 @@ pub(super) fn numeric_tag(package: &Path) -> anyhow::Result<()> {
 pub(super) fn ipv6(package: &Path) -> anyhow::Result<()> {
     for (setting, host) in [("ipv6=false", "0.0.0.0:"), ("ipv6=true", "[::]:")] {
         let manifests = Manifests::render(package, &["--set", setting, "--set", "tls.secretName=own"])?;
-        let config = config_text(&manifests)?;
+        let config = manifests.config_text()?;
         ensure!(config.matches(host).count() == 8, "{setting} gives {config}");
     }
     Ok(())
@@ -99,8 +104,4 @@ pub(super) fn metrics(package: &Path) -> anyhow::Result<()> {
 
 fn container(workload: &Value) -> &Value {
     &workload["spec"]["template"]["spec"]["containers"][0]
-}
-
-fn config_text(manifests: &Manifests) -> anyhow::Result<&str> {
-    manifests.object("ConfigMap")?["data"]["wk.yaml"].as_str().context("the ConfigMap has no wk.yaml")
 }

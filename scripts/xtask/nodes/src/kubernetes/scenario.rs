@@ -53,6 +53,8 @@ pub(super) enum Step {
     Token,
     /// A changed ConfigMap is reloaded without a restart
     Reload,
+    /// An upgrade with a misspelt key is refused, and replaces no pod
+    Mistake,
     /// While no pod can start, a scale-down is refused, and an upgrade repairs them
     Repair,
     /// 3, 1 and 3 pods
@@ -85,6 +87,7 @@ impl Step {
             Self::Restore => restore(installation),
             Self::Token => change_token(installation),
             Self::Reload => reload(installation),
+            Self::Mistake => mistake(installation),
             Self::Repair => repair(installation),
             Self::Single => single(installation),
             Self::Quota => quota(installation),
@@ -252,6 +255,15 @@ fn reload_pod(pod: &str, address: &str) -> anyhow::Result<()> {
     let route = exec(&["sh", "-c", "wget -qO- --header \"token: $(cat $WK_MANAGERTOKEN_FILE)\" localhost:5001/route"])?;
     ensure!(route.contains(address), "{pod} has not applied the change: {route}");
     Ok(())
+}
+
+fn mistake(installation: &Installation<'_>) -> anyhow::Result<()> {
+    let before = pod_uids()?;
+    ensure!(installation.release.upgrade(&["config.tokenAuthOm=false"]).is_err(), "a misspelt key is accepted");
+    let reason = kubectl(&["logs", &format!("job/{NAME}-check")])?;
+    ensure!(reason.contains("tokenAuthOn"), "the check has failed with {reason}");
+    ensure!(pod_uids()? == before, "a pod was replaced");
+    installation.release.upgrade(&[])
 }
 
 /// No machine has the requested CPUs, so each new pod stays pending. In the end no node runs.

@@ -13,6 +13,7 @@ use wk_config::Env;
 use wk_testkit::node::{Node, NodeOptions, bin_dir};
 use wk_testkit::reserved_port::ReservedPort;
 use wk_testkit::sdk::{Sdk, SdkUser};
+use wk_testkit::tokens::{STORED_TOKENS_ONLY, token_for};
 use wk_testkit::webhook_sink::WebhookSink;
 
 use crate::backup::create_backup;
@@ -37,18 +38,29 @@ pub(crate) fn code_block(page: &str, language: &str, needle: &str) -> anyhow::Re
 }
 
 async fn login(node: &Node, uid: &str) -> anyhow::Result<SdkUser> {
+    login_with_token(node, uid, &token_for(uid, 1)).await
+}
+
+async fn login_with_token(node: &Node, uid: &str, token: &str) -> anyhow::Result<SdkUser> {
     let mut user = SdkUser::start(Sdk::Js, uid).await?;
-    ensure!(user.login(&node.ws_url().await?, uid, "any", 1).await?["status"] == 1, "{uid}\n{}", node.log_tail());
+    ensure!(user.login(&node.ws_url().await?, uid, token, 1).await?["status"] == 1, "{uid}\n{}", node.log_tail());
     Ok(user)
 }
 
 #[tokio::test]
 async fn readme_example_message_reaches_js_sdk() -> anyhow::Result<()> {
-    let node = Node::start(&NodeOptions::default()).await?;
-    let mut ann = login(&node, "ann").await?;
-    let example = code_block("README.md", "sh", "/message/send")?;
-    ensure!(example == code_block("README.zh-CN.md", "sh", "/message/send")?, "both languages print the same");
+    let node = Node::start(&NodeOptions { extra_yaml: STORED_TOKENS_ONLY.into() }).await?;
     let api = node.api().await?;
+    let readme_block = |needle| {
+        let example = code_block("README.md", "sh", needle)?;
+        ensure!(example == code_block("README.zh-CN.md", "sh", needle)?, "both languages print the same");
+        anyhow::Ok(example)
+    };
+    let give_token = format!("{{\n{}}} >&2\necho $token", readme_block("/user/token")?);
+    let output = Command::new("sh").args(["-ec", &give_token]).env("api", api.base_url()).output().await?;
+    ensure!(output.status.success(), "{output:?}");
+    let mut ann = login_with_token(&node, "ann", str::from_utf8(&output.stdout)?.trim()).await?;
+    let example = readme_block("/message/send")?;
     let documented_addr = "127.0.0.1:5001";
     ensure!(example.contains(documented_addr), "{example}");
     let mut shell = Command::new("sh");

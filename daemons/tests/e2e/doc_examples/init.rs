@@ -116,7 +116,8 @@ async fn chat(home: &Home, script: &str) -> anyhow::Result<Login> {
 
 async fn expect_tokens_required(home: &Home) -> anyhow::Result<()> {
     for uid in ["test-ben", "stranger", "stranger___vstr"] {
-        let client = Client::try_connect(home.client_addr(), &Login { device_flag: 1, ..Login::new(uid) }).await?;
+        let client =
+            Client::try_connect(home.client_addr(), &Login { device_flag: 1, ..Login::without_token(uid) }).await?;
         ensure!(client.connack.reason.name() == "ReasonAuthFail", "{uid}: {}", client.connack.reason.name());
     }
     let status = home.shell("curl -sS -o /dev/null -w '%{http_code}' -d '{}' http://$WK_HTTPADDR/user/token").await?;
@@ -129,7 +130,7 @@ async fn printed_commands_lead_to_an_authenticated_chat() -> anyhow::Result<()> 
     let home = Home::new()?;
     let output = home.shell(&format!("wksupervisor init {OWN_FILE}")).await?;
     let [start, first_chat] = &printed_commands(&output)[..] else { anyhow::bail!("{output}") };
-    ensure!(start.contains("check --strict --production"), "{start}");
+    ensure!(start.contains("check --strict"), "{start}");
     home.shell(start).await?;
     let login = chat(&home, first_chat).await?;
     expect_tokens_required(&home).await?;

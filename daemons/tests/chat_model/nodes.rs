@@ -12,13 +12,14 @@ use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::poll::Poller;
 use wk_testkit::reserved_port::ReservedPort;
 use wk_testkit::shards::wait_spread;
+use wk_testkit::tokens::STORED_TOKENS_ONLY;
 
 use crate::model::Mode;
 use crate::outage::Outage;
 
 const SHARD_COUNT: u64 = 4;
 /// The raft timeouts are so long that a busy machine does not lose its leader.
-const CONFIG: &str = "mode: test\ntokenAuthOn: true\nconnIdleTime: 1h\nclients: {addr: '127.0.0.1:0'}\n\
+const CONFIG: &str = "mode: test\nconnIdleTime: 1h\nclients: {addr: '127.0.0.1:0'}\n\
                       retention: {enforceExpire: true}\n\
                       raft: {heartbeat: 500ms, electionMin: 2s, electionMax: 5s}\n";
 /// Words for failure, timeout and overload in responses with status 400.
@@ -54,7 +55,7 @@ impl Nodes {
         for id in &ids {
             let port = ReservedPort::new()?.leak();
             let extra_yaml = format!(
-                "{CONFIG}{key}cluster:\n  nodeId: {id}\n  slotGroupCount: {SHARD_COUNT}\n  \
+                "{STORED_TOKENS_ONLY}{CONFIG}{key}cluster:\n  nodeId: {id}\n  slotGroupCount: {SHARD_COUNT}\n  \
                  addr: tcp://127.0.0.1:{port}\n{token}{seed}"
             );
             let node = Node::start(&NodeOptions { extra_yaml }).await?;

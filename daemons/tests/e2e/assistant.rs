@@ -19,6 +19,7 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 use wk_config::Env;
 use wk_testkit::TEST_TIMEOUT;
+use wk_testkit::tokens::token_for;
 use wk_wire::Flags;
 
 use endpoint::{event, last_event};
@@ -160,6 +161,7 @@ async fn sdk_for_browsers_shows_the_words_while_they_come() -> anyhow::Result<()
     let sdk_dir = Path::new(env.get("WK_SDK_DIR").context("WK_SDK_DIR is not set: eval \"$(scripts/sdks)\" first")?);
     let mut browser = Command::new(sdk_dir.join("node"))
         .args(["--input-type=module", "--eval", include_str!("assistant/browser.mjs"), &fixture.node.ws_url().await?])
+        .arg(token_for("ann", 1))
         .current_dir(sdk_dir)
         .stdout(Stdio::piped())
         .kill_on_drop(true)

@@ -16,7 +16,7 @@ use wk_testkit::http::Api;
 use wk_testkit::load::Load;
 use wk_testkit::load::plan::{LoadPlan, pair_uids};
 use wk_testkit::load::records::SentMessage;
-use wk_testkit::node::{Node, NodeOptions, bin_dir};
+use wk_testkit::node::{Node, NodeOptions, OLD_DATA_CONFIG, bin_dir};
 use wk_testkit::wait_until;
 use wk_testkit::webhook_sink::WebhookSink;
 
@@ -223,7 +223,7 @@ async fn restore_preserves_data_and_clients_ahead_miss_nothing() -> anyhow::Resu
 #[tokio::test]
 async fn backup_of_format_2_restores_the_shards_of_all_nodes() -> anyhow::Result<()> {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../cluster/testdata/backup/format-2.tar");
-    let node = Node::start_restored(&[&file], &NodeOptions::default()).await?;
+    let node = Node::start_restored(&[&file], &NodeOptions { extra_yaml: OLD_DATA_CONFIG.into() }).await?;
     node.wkctl_ok(&["restore", "--check", file.to_str().context("a path")?]).await?;
     let api = node.api().await?;
     for group in (0..64).map(|n| format!("g{n}")) {

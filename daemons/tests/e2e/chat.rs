@@ -5,19 +5,18 @@ use serde_json::json;
 use wk_testkit::client::{Client, Event, Login};
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::sdk::{Sdk, SdkUser};
+use wk_testkit::tokens::STORED_TOKENS_ONLY;
 
-fn token_auth_options() -> NodeOptions {
-    NodeOptions { extra_yaml: "tokenAuthOn: true".into() }
+fn stored_token_options() -> NodeOptions {
+    NodeOptions { extra_yaml: STORED_TOKENS_ONLY.into() }
 }
 
-/// Signed with `SECRET`: `{"sub":"ann","flag":0,"level":1,"exp":4102444800,"iat":1000}`.
+/// Signed with the secret of test nodes: `{"sub":"ann","flag":0,"level":1,"exp":4102444800,"iat":1000}`.
 const SIGNED_TOKEN: &str = "eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9.eyJzdWIiOiJhbm4iLCJmbGFnIjowLCJsZXZlbCI6MSwiZXhwIjo0MTAyNDQ0ODAwLCJpYXQiOjEwMDB9.nUEb42oEBoZijd0pZirhZkELRYtMrILLp5z9YputwxM";
-const SECRET: &str = "0123456789abcdef0123456789abcdef";
 
 #[tokio::test]
 async fn signed_token_is_valid_until_device_signs_out() -> anyhow::Result<()> {
-    let node =
-        Node::start(&NodeOptions { extra_yaml: format!("tokenAuthOn: true\nclients:\n  secret: {SECRET}") }).await?;
+    let node = Node::start(&NodeOptions::default()).await?;
     let api = node.api().await?;
     let tcp = node.tcp_addr().await?;
     let login = |uid: &str, device_flag| Login { token: SIGNED_TOKEN.into(), device_flag, ..Login::new(uid) };
@@ -42,7 +41,7 @@ async fn signed_token_is_valid_until_device_signs_out() -> anyhow::Result<()> {
 /// the JS SDK.
 #[tokio::test]
 async fn sdk_users_chat() -> anyhow::Result<()> {
-    let node = Node::start(&token_auth_options()).await?;
+    let node = Node::start(&stored_token_options()).await?;
     let api = node.api().await?;
     let ws = node.ws_url().await?;
     for (uid, flag) in [("ann", 1), ("ann", 2), ("ben", 2), ("cat", 1)] {
@@ -158,7 +157,7 @@ async fn every_binary_version_chats_over_tcp() -> anyhow::Result<()> {
         let mut ann = Client::connect(tcp, &login(&uid_a)).await?;
         let mut ben = Client::connect(tcp, &login(&uid_b)).await?;
         let mut second_device =
-            Client::connect(tcp, &Login { device_flag: 1, device_id: "web".into(), ..login(&uid_a) }).await?;
+            Client::connect(tcp, &Login { version, device_id: "web".into(), ..Login::with_flag(&uid_a, 1) }).await?;
         for (round, text) in ["one", "two"].into_iter().enumerate() {
             let seq = ann.send(&uid_b, 1, &format!("{uid_a}-{text}"), text.as_bytes()).await?;
             let ack = ann.wait_ack(seq).await?;

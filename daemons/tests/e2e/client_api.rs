@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use wk_testkit::http::Api;
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::sdk::{Sdk, SdkUser};
+use wk_testkit::tokens::STORED_TOKENS_ONLY;
 
 use crate::edits::edit_message;
 
@@ -78,7 +79,7 @@ fn assert_no_token_in_logs(node: &Node, tokens: &[(&str, String)]) -> anyhow::Re
 
 #[tokio::test]
 async fn sdk_users_read_via_client_api_without_backend() -> anyhow::Result<()> {
-    let extra_yaml = "tokenAuthOn: true\nclients:\n  addr: 127.0.0.1:0\n  editFor: 10m\nlogger:\n  level: 1".into();
+    let extra_yaml = format!("{STORED_TOKENS_ONLY}clients:\n  addr: 127.0.0.1:0\n  editFor: 10m\nlogger:\n  level: 1");
     let node = Node::start(&NodeOptions { extra_yaml }).await?;
     run_chat_scenario(&node).await.map_err(|err| err.context(node.log_tail()))
 }

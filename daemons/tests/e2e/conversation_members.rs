@@ -8,8 +8,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use wk_testkit::http::Api;
-use wk_testkit::node::{Node, NodeOptions};
+use wk_testkit::node::{Node, NodeOptions, OLD_DATA_CONFIG};
 use wk_testkit::sdk::{Sdk, SdkUser};
+use wk_testkit::tokens::STORED_TOKENS_ONLY;
 
 async fn send(api: &Api, channel: &str, channel_type: u8, sync_once: u8) -> anyhow::Result<()> {
     let body = json!({
@@ -114,7 +115,7 @@ async fn first_release_data_gets_conversations_on_upgrade() -> anyhow::Result<()
     let cluster_config = "mode: test\ncluster:\n  nodeId: 1001\n  addr: tcp://127.0.0.1:0\n  slotGroupCount: 2\n";
     let node = Node::start_with_data(
         &data,
-        &NodeOptions { extra_yaml: cluster_config.to_owned() },
+        &NodeOptions { extra_yaml: format!("{OLD_DATA_CONFIG}{cluster_config}") },
         &[("WK_FAULT_RAISE_AFTER_MS", "500")],
     )
     .await?;
@@ -135,7 +136,7 @@ async fn first_release_data_gets_conversations_on_upgrade() -> anyhow::Result<()
 
 #[tokio::test]
 async fn sdk_only_master_device_acknowledges_commands() -> anyhow::Result<()> {
-    let node = Node::start(&NodeOptions { extra_yaml: "tokenAuthOn: true".to_owned() }).await?;
+    let node = Node::start(&NodeOptions { extra_yaml: STORED_TOKENS_ONLY.to_owned() }).await?;
     let api = node.api().await?;
     let ws = node.ws_url().await?;
     api.create_group("g1", &["ann", "ben", "cat"]).await?;

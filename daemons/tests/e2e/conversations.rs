@@ -10,6 +10,7 @@ use wk_testkit::client::{Client, Login};
 use wk_testkit::http::Api;
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::sdk::{Sdk, SdkUser};
+use wk_testkit::tokens::token_for;
 
 /// Encodes a text like the SDKs do.
 fn text_payload(content: &str) -> String {
@@ -63,7 +64,7 @@ async fn sdk_users_sync_offline_messages_and_commands() -> anyhow::Result<()> {
     }
     for (sdk, uid) in [(Sdk::Js, "ben"), (Sdk::Python, "cat")] {
         let mut user = SdkUser::start(sdk, uid).await?;
-        assert_eq!(user.login(&ws, uid, "any", 1).await?["status"], 1);
+        assert_eq!(user.login(&ws, uid, &token_for(uid, 1), 1).await?["status"], 1);
         user.send_command(json!({"cmd": "backend", "addr": addr})).await?;
         let conversations = wait_conversations(&mut user, 3).await?;
         let expected = json!([{"channel_id": "g1", "unread": 2, "text": "again"},
@@ -95,7 +96,7 @@ async fn sdk_user_receives_stream_deltas() -> anyhow::Result<()> {
     let node = Node::start(&NodeOptions::default()).await?;
     let api = node.api().await?;
     let mut cat = SdkUser::start(Sdk::Python, "cat").await?;
-    assert_eq!(cat.login(&node.ws_url().await?, "cat", "any", 2).await?["status"], 1);
+    assert_eq!(cat.login(&node.ws_url().await?, "cat", &token_for("cat", 2), 2).await?["status"], 1);
     // Phones use protocol version 4, which has no events.
     let mut phone = Client::connect(node.tcp_addr().await?, &Login { version: 4, ..Login::new("cat") }).await?;
     let start = json!({"from_uid": "robot", "channel_id": "cat", "channel_type": 1, "payload": text_payload(""),

@@ -11,11 +11,11 @@ use wk_testkit::client::{Client, Login};
 use wk_testkit::manager::ManagerSession;
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::poll::Poller;
+use wk_testkit::tokens::STORED_TOKENS_ONLY;
 
 use crate::backup::create_backup;
 use crate::cluster::start_three_nodes_with_env;
 
-const CONFIG: &str = "tokenAuthOn: true\nauth: {users: ['admin:secret:*']}\n";
 const POLL: Poller = Poller::DEFAULT.every(std::time::Duration::from_millis(200));
 
 /// A disk in memory. Making it smaller has the effect of another program's file, but needs no memory.
@@ -52,6 +52,10 @@ impl Drop for ResizableDisk {
     fn drop(&mut self) {
         drop(Command::new("umount").arg("--lazy").arg(self.0.path()).status());
     }
+}
+
+fn config() -> String {
+    format!("{STORED_TOKENS_ONLY}auth: {{users: ['admin:secret:*']}}\n")
 }
 
 fn login(uid: &str) -> Login {
@@ -155,7 +159,7 @@ async fn fill_and_free(disk: &ResizableDisk, nodes: &[Node]) -> anyhow::Result<(
 #[tokio::test]
 async fn account_writes_use_the_reserve_of_one_node() -> anyhow::Result<()> {
     let Some(disk) = ResizableDisk::mount()? else { return Ok(()) };
-    let options = NodeOptions { extra_yaml: CONFIG.into() };
+    let options = NodeOptions { extra_yaml: config() };
     let nodes = [Node::start_with_env(&options, &[("WK_DATADIR", &disk.dir("data"))]).await?];
     fill_and_free(&disk, &nodes).await.with_context(|| nodes[0].log_tail())
 }
@@ -165,7 +169,7 @@ async fn account_writes_use_the_reserve_when_all_disks_fill() -> anyhow::Result<
     let Some(disk) = ResizableDisk::mount()? else { return Ok(()) };
     let dirs = ["1", "2", "3"].map(|name| disk.dir(name));
     let envs = dirs.each_ref().map(|dir| [("WK_DATADIR", dir.as_str())]);
-    let nodes = start_three_nodes_with_env(CONFIG, envs.each_ref().map(|env| env.as_slice())).await?;
+    let nodes = start_three_nodes_with_env(&config(), envs.each_ref().map(|env| env.as_slice())).await?;
     fill_and_free(&disk, &nodes).await.with_context(|| nodes[0].log_tail())
 }
 
@@ -191,7 +195,7 @@ async fn backup_stops_before_it_fills_the_disk_and_a_rescue_goes_further() -> an
 async fn sign_out_kicks_and_fails_while_the_store_hangs() -> anyhow::Result<()> {
     // After a restart, the sign-out would still be stored in time.
     let env = [("WK_SUPERVISOR_DAEMONS_CLUSTER_RESTART", "never")];
-    let node = Node::start_with_env(&NodeOptions { extra_yaml: CONFIG.into() }, &env).await?;
+    let node = Node::start_with_env(&NodeOptions { extra_yaml: config() }, &env).await?;
     let api = node.api().await?;
     let mut phone = sign_in(&node, "eve").await?;
     node.signal("cluster@0", Signal::SIGSTOP).await?;

@@ -5,11 +5,12 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use wk_testkit::json_client::JsonClient;
 use wk_testkit::node::{Node, NodeOptions};
+use wk_testkit::tokens::token_for;
 
 /// Logs in. The spelling of `device_key` shows whether the client uses snake_case.
 async fn log_in(node: &Node, uid: &str, query: &str, device_key: &str) -> anyhow::Result<JsonClient> {
     let mut client = JsonClient::open(&format!("{}/{query}", node.ws_url().await?)).await?;
-    let response = client.call("connect", &json!({"uid": uid, device_key: "d"})).await?;
+    let response = client.call("connect", &json!({"uid": uid, "token": token_for(uid, 0), device_key: "d"})).await?;
     assert_eq!(response["result"]["reasonCode"], 1);
     Ok(client)
 }

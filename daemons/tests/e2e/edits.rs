@@ -17,6 +17,7 @@ use wk_testkit::TEST_TIMEOUT;
 use wk_testkit::http::Api;
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::sdk::{Sdk, SdkUser};
+use wk_testkit::tokens::token_for;
 
 use crate::backup::create_backup;
 use crate::cluster::{start_three_nodes, wait_serving_node};
@@ -70,7 +71,7 @@ impl EditingUser {
 
     /// Logs in, and waits until this connection has subscribed to notices of edits.
     async fn connect(&mut self, ws: &str, uid: &str) -> anyhow::Result<()> {
-        let status = self.0.login(ws, uid, "any", 1).await?;
+        let status = self.0.login(ws, uid, &token_for(uid, 1), 1).await?;
         ensure!(status["status"] == 1, "{uid}: {status}");
         self.0.wait_event("ready", |_| true).await.map(drop)
     }

@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use wk_os::clock::unix_ms;
 use wk_testkit::http::Api;
-use wk_testkit::node::{Node, NodeOptions};
+use wk_testkit::node::{Node, NodeOptions, OLD_DATA_CONFIG};
 use wk_testkit::poll::Poller;
 use wk_testkit::webhook_sink::WebhookSink;
 
@@ -111,8 +111,10 @@ async fn expiry_closes_an_open_stream() -> anyhow::Result<()> {
 #[tokio::test]
 async fn key_also_applies_to_messages_from_before_it_and_to_a_backup() -> anyhow::Result<()> {
     let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("../cluster/testdata/folder/v2-features-9");
-    let config = "mode: test\ncluster: {nodeId: 1001, addr: 'tcp://127.0.0.1:0', slotGroupCount: 2}\n";
-    let mut node = Node::start_with_data(&data, &NodeOptions { extra_yaml: config.to_owned() }, &[]).await?;
+    let config = format!(
+        "{OLD_DATA_CONFIG}mode: test\ncluster: {{nodeId: 1001, addr: 'tcp://127.0.0.1:0', slotGroupCount: 2}}\n"
+    );
+    let mut node = Node::start_with_data(&data, &NodeOptions { extra_yaml: config.clone() }, &[]).await?;
     let api = node.api().await?;
     // At feature level 9, these get no index rows. Their size needs several reads.
     for number in 0..8 {

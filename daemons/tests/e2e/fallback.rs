@@ -15,7 +15,7 @@ use wk_rpc::table::FEATURE_LEVEL_FILE;
 use wk_testkit::client::{Client, Event, Login};
 use wk_testkit::load::Load;
 use wk_testkit::load::plan::LoadPlan;
-use wk_testkit::node::{Node, NodeOptions, bin_dir};
+use wk_testkit::node::{Node, NodeOptions, OLD_DATA_CONFIG, bin_dir};
 use wk_testkit::reserved_port::ReservedPort;
 use wk_testkit::shards::wait_spread;
 use wk_testkit::wait_until;
@@ -261,7 +261,7 @@ async fn failed_roll_after_reexec_returns_all_daemons_and_keeps_clients() -> any
 fn cluster_options(id: u16, port: &ReservedPort, extra_yaml: &str) -> NodeOptions {
     let raft = "raft: {heartbeat: 500ms, electionMin: 2s, electionMax: 5s}";
     let cluster = format!("cluster:\n  nodeId: {id}\n  slotGroupCount: 2\n  addr: tcp://{port}\n{extra_yaml}");
-    NodeOptions { extra_yaml: format!("mode: test\n{raft}\n{cluster}") }
+    NodeOptions { extra_yaml: format!("{OLD_DATA_CONFIG}mode: test\n{raft}\n{cluster}") }
 }
 
 async fn start_at_level_9(options: &NodeOptions, env: &[(&str, &str)]) -> anyhow::Result<Node> {

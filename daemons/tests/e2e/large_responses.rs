@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use wk_testkit::http::Api;
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::poll::Poller;
+use wk_testkit::tokens::STORED_TOKENS_ONLY;
 
 /// Creates the group `g` of ann and ben, in which ann has sent messages of 1 MB.
 async fn fill_group(api: &Api, count: usize, sync_once: u8) -> anyhow::Result<()> {
@@ -42,7 +43,7 @@ async fn only_the_smallest_node_cuts_a_response_of_22_mb() -> anyhow::Result<()>
 /// Uses the port for clients where it can, because its limit is only 4 MiB.
 #[tokio::test]
 async fn cut_responses_have_a_header() -> anyhow::Result<()> {
-    let extra_yaml = "tokenAuthOn: true\nclients: {addr: '127.0.0.1:0'}\nconversation: {userMaxCount: 2}".into();
+    let extra_yaml = format!("{STORED_TOKENS_ONLY}clients: {{addr: '127.0.0.1:0'}}\nconversation: {{userMaxCount: 2}}");
     let node = Node::start(&NodeOptions { extra_yaml }).await?;
     let backend = node.api().await?;
     backend.set_token("ben", "key", 1).await?;

@@ -10,7 +10,7 @@ async fn flooding_user_is_rate_limited_and_others_are_not() -> anyhow::Result<()
     let tcp = node.tcp_addr().await?;
     // Two devices of one user.
     let mut devices = [Client::connect(tcp, &Login::new("ann")).await?, {
-        Client::connect(tcp, &Login { device_id: "other".into(), device_flag: 2, ..Login::new("ann") }).await?
+        Client::connect(tcp, &Login { device_id: "other".into(), ..Login::with_flag("ann", 2) }).await?
     }];
     let mut reasons = Vec::new();
     let started_at = std::time::Instant::now();
@@ -37,7 +37,7 @@ async fn oldest_connection_of_a_device_flag_is_closed_without_a_disconnect() -> 
     let node = Node::start(&NodeOptions { extra_yaml: "limits: {connectionsPerUser: 2}".into() }).await?;
     let tcp = node.tcp_addr().await?;
     let connect = async |device_id: &str, device_flag| {
-        Client::connect(tcp, &Login { device_id: device_id.into(), device_flag, ..Login::new("ann") }).await
+        Client::connect(tcp, &Login { device_id: device_id.into(), ..Login::with_flag("ann", device_flag) }).await
     };
     let phone = connect("phone", 0).await?;
     let mut first_tab = connect("first", 1).await?;

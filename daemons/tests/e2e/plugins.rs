@@ -9,6 +9,7 @@ use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::plugin::{self, PluginProcess};
 use wk_testkit::poll::Poller;
 use wk_testkit::sdk::{Sdk, SdkUser};
+use wk_testkit::tokens::token_for;
 
 /// No warm-up, because these plugins need none.
 fn no_warmup_options() -> NodeOptions {
@@ -108,8 +109,8 @@ async fn filter_plugin_rewrites_and_refuses_messages() -> anyhow::Result<()> {
     let mut ann = SdkUser::start(Sdk::Js, "ann").await?;
     let mut ben = SdkUser::start(Sdk::Js, "ben").await?;
     for (user, uid) in [(&mut ann, "ann"), (&mut ben, "ben")] {
-        api.set_token(uid, "t", 1).await?;
-        ensure!(user.login(&ws_url, uid, "t", 1).await?["status"] == 1);
+        api.set_token(uid, &token_for(uid, 1), 1).await?;
+        ensure!(user.login(&ws_url, uid, &token_for(uid, 1), 1).await?["status"] == 1);
     }
     api.create_group(PROBE_GROUP, &["ann"]).await?;
     wk_testkit::wait_until("the filter", async || {
@@ -159,9 +160,9 @@ async fn assistant_plugin_replies_and_streams() -> anyhow::Result<()> {
     let api = node.api().await?;
     let ws_url = node.ws_url().await?;
     api.post_ok("/user/update_plugin_no", &json!({"uid": "bot", "plugin_no": "wk.plugin.bot"})).await?;
-    api.set_token("ann", "t", 1).await?;
+    api.set_token("ann", &token_for("ann", 1), 1).await?;
     let mut ann = SdkUser::start(Sdk::Js, "ann").await?;
-    ensure!(ann.login(&ws_url, "ann", "t", 1).await?["status"] == 1);
+    ensure!(ann.login(&ws_url, "ann", &token_for("ann", 1), 1).await?["status"] == 1);
     ann.send("bot", 1, "hi").await?;
     ann.wait_message("echo: hi").await?;
     api.create_group("g", &["ann", "bot", "ben"]).await?;

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use wk_testkit::client::{Client, Login};
 use wk_testkit::http::Api;
 use wk_testkit::node::{Node, NodeOptions};
+use wk_testkit::tokens::STORED_TOKENS_ONLY;
 
 /// POST routes that store nothing.
 const READ_ROUTES: &str = "/route/batch /manager/login /user/onlinestatus /user/access /user/messagesync /message \
@@ -97,7 +98,7 @@ fn to_users(client_msg_no: &str, uids: &[&str]) -> Value {
 
 #[tokio::test]
 async fn every_repeatable_change_takes_effect_once() -> anyhow::Result<()> {
-    let extra_yaml = "tokenAuthOn: true\nclients: {addr: '127.0.0.1:0', editFor: 10m}".into();
+    let extra_yaml = format!("{STORED_TOKENS_ONLY}clients: {{addr: '127.0.0.1:0', editFor: 10m}}");
     let node = Node::start(&NodeOptions { extra_yaml }).await?;
     let mut repeater = Repeater { api: node.api().await?, tested_paths: BTreeSet::new() };
     repeater.repeat("/user/token", json!({"uid": "ann", "token": "key"})).await?;

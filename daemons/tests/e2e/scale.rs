@@ -255,7 +255,7 @@ async fn login_loop(
         }
         let uid = format!("c{user}-{count}");
         let mut phone = Client::connect(tcp, &Login::new(&uid)).await.with_context(|| format!("login of {uid}"))?;
-        let web_login = Login { device_flag: 1, device_id: format!("{uid}-web"), ..Login::new(&uid) };
+        let web_login = Login { device_id: format!("{uid}-web"), ..Login::with_flag(&uid, 1) };
         let mut web = Client::connect(tcp, &web_login).await.with_context(|| format!("second login of {uid}"))?;
         let seq = phone.send("friend", 1, &uid, uid.as_bytes()).await?;
         let ack = phone.wait_ack(seq).await.with_context(|| format!("answer to {uid}"))?;

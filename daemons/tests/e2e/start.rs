@@ -13,7 +13,8 @@ async fn invalid_cluster_addr_gives_one_clear_error() -> anyhow::Result<()> {
     let log_tail = node.log_tail();
     let matching_lines: Vec<&str> = log_tail.lines().filter(|l| l.contains("cluster.addr")).collect();
     assert_eq!(matching_lines.len(), 1, "one line names the key:\n{log_tail}");
-    assert!(matching_lines[0].contains("invalid-address"), "{matching_lines:?}");
+    assert!(matching_lines[0].contains("wukongim.yaml:"), "{matching_lines:?}");
+    assert!(!log_tail.contains("invalid-address"), "{log_tail}");
     assert!(matching_lines[0].contains("cluster"), "{matching_lines:?}");
     assert_eq!(node.running_pids()?, Vec::<u32>::new());
     Ok(())

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use wk_testkit::http::Api;
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::poll::Poller;
+use wk_testkit::tokens::STORED_TOKENS_ONLY;
 
 use crate::openapi::ExampleRequest;
 
@@ -57,8 +58,9 @@ impl Fixture {
     async fn start() -> anyhow::Result<Self> {
         let dir = Node::create_dir()?;
         let fault_file = dir.path().join("failing-requests");
-        let extra_yaml =
-            "mode: test\ntokenAuthOn: true\nauth: {users: ['admin:secret:*']}\nclients: {addr: '127.0.0.1:0'}".into();
+        let extra_yaml = format!(
+            "{STORED_TOKENS_ONLY}mode: test\nauth: {{users: ['admin:secret:*']}}\nclients: {{addr: '127.0.0.1:0'}}"
+        );
         let env = [("WK_FAULT_REQUESTS", fault_file.to_str().context("a path in UTF-8")?)];
         let node = Node::spawn_in(dir, None, &NodeOptions { extra_yaml }, &env)?;
         node.wait_state("ready").await?;

@@ -17,6 +17,7 @@ use wk_testkit::load::plan::LoadPlan;
 use wk_testkit::load::{Duplicates, Load};
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::sdk::{Sdk, SdkUser};
+use wk_testkit::tokens::token_for;
 
 /// Replaces a file atomically, like a renewal of a certificate.
 fn replace_file(file: &Path, text: &str) -> anyhow::Result<()> {
@@ -55,8 +56,8 @@ async fn sdk_users_chat_across_certificate_renewal() -> anyhow::Result<()> {
     // The certificate is trusted through the environment of each SDK.
     let mut ann = SdkUser::start_with_env(Sdk::Js, "ann", &[("NODE_EXTRA_CA_CERTS", &ca_file)]).await?;
     let mut ben = SdkUser::start_with_env(Sdk::Python, "ben", &[("SSL_CERT_FILE", &ca_file)]).await?;
-    assert_eq!(ann.login(&wss, "ann", "", 1).await?["status"], 1, "{}", node.log_tail());
-    assert_eq!(ben.login(&wss, "ben", "t", 2).await?["status"], 1);
+    assert_eq!(ann.login(&wss, "ann", &token_for("ann", 1), 1).await?["status"], 1, "{}", node.log_tail());
+    assert_eq!(ben.login(&wss, "ben", &token_for("ben", 2), 2).await?["status"], 1);
     assert_chat_works(&mut ann, &mut ben, "before").await?;
     let mut cat = Client::connect_tls(tls, &Login::new("cat"), &old_ca.pem()).await?;
     let client_seq = cat.send("ann", 1, "c-1", b"{}").await?;

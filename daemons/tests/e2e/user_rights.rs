@@ -6,10 +6,11 @@ use serde_json::{Value, json};
 use wk_testkit::client::{Client, Login};
 use wk_testkit::http::Api;
 use wk_testkit::node::{Node, NodeOptions};
+use wk_testkit::tokens::STORED_TOKENS_ONLY;
 use wk_types::Reason;
 
-async fn start_node() -> anyhow::Result<Node> {
-    Node::start(&NodeOptions { extra_yaml: "tokenAuthOn: true\nclients: {addr: '127.0.0.1:0'}".into() }).await
+async fn start_node(extra_yaml: &str) -> anyhow::Result<Node> {
+    Node::start(&NodeOptions { extra_yaml: format!("{STORED_TOKENS_ONLY}{extra_yaml}") }).await
 }
 
 /// Returns the reason code of a SEND, and checks that `/user/access` predicts it.
@@ -25,7 +26,7 @@ async fn send_reason(node: &Node, login: &Login, channel_id: &str, channel_type:
 
 #[tokio::test]
 async fn banned_user_is_refused_on_both_ports() -> anyhow::Result<()> {
-    let node = start_node().await?;
+    let node = start_node("clients: {addr: '127.0.0.1:0'}").await?;
     let api = node.api().await?;
     api.set_token("ann", "key", 0).await?;
     api.create_group("team", &["ann"]).await?;
@@ -52,9 +53,9 @@ async fn banned_user_is_refused_on_both_ports() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn access_of_a_visitor_matches_the_send() -> anyhow::Result<()> {
-    let node = start_node().await?;
+    let node = start_node("customerService: {visitorsOn: true}").await?;
     let api = node.api().await?;
-    let mut visitor = Login::new("v___vstr");
+    let mut visitor = Login::without_token("v___vstr");
     api.create_group("team", &[&visitor.uid]).await?;
     for (channel_id, channel_type, expected) in [
         ("ann", 1, Reason::NOT_ALLOW_SEND),

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use wk_testkit::client::{Client, Login};
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::reserved_port::ReservedPort;
+use wk_testkit::tokens::STORED_TOKENS_ONLY;
 use wk_testkit::webhook_sink::{self, RecordedRequest, WebhookSink};
 use wk_testkit::{sdk, wait_until};
 
@@ -128,7 +129,7 @@ async fn notices_survive_backend_outage_and_kills() -> anyhow::Result<()> {
 #[tokio::test]
 async fn suspended_phone_gets_one_offline_notice_per_message() -> anyhow::Result<()> {
     let sink = WebhookSink::start().await?;
-    let extra_yaml = format!("tokenAuthOn: true\nwebhook:\n  httpAddr: \"{}\"\n  offlineAfter: 2s", sink.url());
+    let extra_yaml = format!("{STORED_TOKENS_ONLY}webhook:\n  httpAddr: \"{}\"\n  offlineAfter: 2s", sink.url());
     let node = Node::start(&NodeOptions { extra_yaml }).await?;
     let api = node.api().await?;
     let mut users = Vec::new();
@@ -264,7 +265,7 @@ async fn waiting_notices_survive_a_restart_and_their_loss_in_a_crash_raises_an_a
 /// Backends check signatures with a Standard Webhooks library, also while the secret is being changed.
 #[tokio::test]
 async fn sdk_standard_webhooks_verifies_signatures() -> anyhow::Result<()> {
-    let old_secret = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
+    let old_secret = "whsec_T3hVn8KdQ2wXb7RyZc5JmE0uGa4PfLs9";
     let new_secret = "whsec_Ls5CqbWhZjqFxvEGr4mMTmnHGrTJQXDh";
     let unsigned_sink = WebhookSink::start().await?;
     let signed_sink = WebhookSink::start().await?;

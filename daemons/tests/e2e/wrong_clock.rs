@@ -12,7 +12,7 @@ use wk_testkit::client::{CLIENT_TIMESTAMP, Client, Login};
 use wk_testkit::node::{Node, NodeOptions, bin_dir};
 use wk_types::Reason;
 
-use crate::client_api::fixture::{SECRET, signed_token};
+use crate::client_api::fixture::signed_token;
 use crate::cluster::{start_three_nodes_with_env, wait_serving_node};
 use crate::expiry::{ENFORCE, send, wait_history};
 use crate::locks::retry;
@@ -78,10 +78,6 @@ impl FakeClock {
     }
 }
 
-fn token_config() -> String {
-    format!("tokenAuthOn: true\nclients: {{secret: {SECRET}}}\n")
-}
-
 /// A token that is issued now, and has not expired for a clock that is ahead.
 fn issue_token(uid: &str) -> String {
     signed_token(uid, &json!({"exp": unix_ms() / 1000 + 2 * AHEAD}))
@@ -122,7 +118,7 @@ async fn check_new_token_only(node: &Node, uid: &str, old_token: &str) -> anyhow
 #[tokio::test]
 async fn sign_out_with_a_clock_that_is_ahead_locks_nobody_out() -> anyhow::Result<()> {
     let clock = FakeClock::new()?;
-    let node = Node::start_with_env(&NodeOptions { extra_yaml: token_config() }, &clock.env()?).await?;
+    let node = Node::start_with_env(&NodeOptions::default(), &clock.env()?).await?;
     let old_token = issue_token("ann");
     ensure!(can_log_in(&node, "ann", &old_token).await?);
     clock.set_offset(AHEAD)?;
@@ -137,7 +133,7 @@ async fn sign_out_with_a_clock_that_is_ahead_locks_nobody_out() -> anyhow::Resul
 #[tokio::test]
 async fn sign_out_on_one_node_with_a_wrong_clock_locks_nobody_out() -> anyhow::Result<()> {
     let clock = FakeClock::new()?;
-    let nodes = start_three_nodes_with_env(&token_config(), [&clock.env()?, &[], &[]]).await?;
+    let nodes = start_three_nodes_with_env("", [&clock.env()?, &[], &[]]).await?;
     let uids: Vec<String> = (0..16).map(|number| format!("user{number}")).collect();
     let old_tokens: Vec<String> = uids.iter().map(|uid| issue_token(uid)).collect();
     clock.jump_to(&nodes[0], AHEAD).await?;
@@ -153,7 +149,7 @@ async fn sign_out_on_one_node_with_a_wrong_clock_locks_nobody_out() -> anyhow::R
 #[tokio::test]
 async fn clock_that_is_ahead_deletes_no_message() -> anyhow::Result<()> {
     let clock = FakeClock::new()?;
-    let extra_yaml = format!("{ENFORCE}{}", token_config());
+    let extra_yaml = ENFORCE.to_owned();
     let mut node = Node::start_with_env(&NodeOptions { extra_yaml }, &clock.env()?).await?;
     send(&node.api().await?, "team", "lasting", 3_600).await?;
     // The expiry of a newer message shows that the node has checked the older one.

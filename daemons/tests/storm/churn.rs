@@ -15,6 +15,7 @@ use wk_testkit::client::{Client, Event, Login};
 use wk_testkit::http::Api;
 use wk_testkit::load::plan::Rng;
 use wk_testkit::node::{Node, NodeOptions};
+use wk_testkit::tokens::STORED_TOKENS_ONLY;
 
 use crate::report::print_report;
 
@@ -40,7 +41,7 @@ struct UserOutcome {
 
 /// Runs `rounds` faults during the churn, and checks presence, kicks and delivery afterwards.
 pub(crate) async fn run(seed: u64, rounds: usize) -> anyhow::Result<()> {
-    let node = Node::start(&NodeOptions { extra_yaml: "tokenAuthOn: true".into() }).await?;
+    let node = Node::start(&NodeOptions { extra_yaml: STORED_TOKENS_ONLY.into() }).await?;
     run_churn(&node, seed, rounds).await.map_err(|e| e.context(node.log_tail()))
 }
 

@@ -19,10 +19,10 @@ from verdict import HERE, Difference, Known, Unbuilt, compare
 
 # Lines that each profile adds to the configuration.
 PROFILES = {
-    "plain": "",
-    "auth": "tokenAuthOn: true\nmanagerToken: boss\n",
+    "plain": "tokenAuthOn: false\n",
+    "auth": "managerToken: boss\ncustomerService: {visitorsOn: true}\n",
     "crash": "",
-    "stress": "stress: true\n",
+    "stress": "stress: true\ntokenAuthOn: false\n",
 }
 AT_ONCE = 12  # scenarios; they wait most of the time
 

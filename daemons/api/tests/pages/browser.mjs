@@ -139,8 +139,16 @@ export class Node {
     return this.call('/message/send', { header: { red_dot: 1 }, from_uid, channel_id, channel_type, payload });
   }
 
-  /** Logs a client in. Returns its socket, all responses so far, and whether it is still connected. */
+  /** Gives a user a token of level slave, and returns it. */
+  async issueToken(uid, deviceFlag = 1) {
+    const token = `token of ${uid}`;
+    await this.call('/user/token', { uid, token, device_flag: deviceFlag, device_level: 0 });
+    return token;
+  }
+
+  /** Logs a client in, by default with a new token. Returns its socket, all responses so far, and whether it is still connected. */
   async connectClient(uid, token = '', deviceFlag = 1, deviceId = `d${deviceFlag}`) {
+    token ||= await this.issueToken(uid, deviceFlag);
     const [host, port] = this.tcp.split(':');
     const client = { socket: connect(Number(port), host).unref(), response: '', open: true };
     client.socket.on('data', (data) => { client.response += data; });

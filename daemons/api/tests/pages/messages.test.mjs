@@ -46,12 +46,13 @@ test('a message without a trace shows its position in the log', async (t) => {
 });
 
 test('a refused message shows its sender, channel and reason', async (t) => {
+  const token = await node.issueToken('carla');
   const [host, port] = node.tcp.split(':'), socket = connect(Number(port), host);
   t.after(() => socket.destroy());
   let received = '';
   socket.on('data', (data) => { received += data; });
   const request = (method, id, params) => socket.write(JSON.stringify({ jsonrpc: '2.0', method, id, params }));
-  request('connect', '1', { uid: 'carla', token: 't', deviceId: 'd', deviceFlag: 1, clientTimestamp: Date.now() });
+  request('connect', '1', { uid: 'carla', token, deviceId: 'd', deviceFlag: 1, clientTimestamp: Date.now() });
   await until(() => received.includes('"id":"1"'), 'carla is connected');
   request('send', '2', { clientMsgNo: 'no', channelId: 'team', channelType: 2, payload: 'aGk=' });
   const id = await until(() => /"messageId":"?(\d+)/.exec(received)?.[1], 'the answer');

@@ -1,6 +1,5 @@
 // The overview: from the first start over a killed worker to one that stays away.
 import assert from 'node:assert/strict';
-import { connect } from 'node:net';
 import { after, before, test } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { Node, closeBrowser, checkAccessibility, reloadUntilVisible, saveScreenshot, until, visit } from './browser.mjs';
@@ -98,13 +97,9 @@ test('the heading names the impact and links to the cause', async (t) => {
 
 test('the heading claims no zero impact while dropped clients are being counted', async (t) => {
   const page = await visit(t, node, '/web/');
-  const [host, port] = node.tcp.split(':');
   for (const uid of ['ann', 'ben', 'carla']) {
-    const socket = connect(Number(port), host);
+    const { socket } = await node.connectClient(uid);
     t.after(() => socket.destroy());
-    socket.on('error', () => {});
-    socket.write(JSON.stringify({ jsonrpc: '2.0', method: 'connect', id: '1', params: { uid, token: 't', deviceId: 'd', deviceFlag: 1, clientTimestamp: Date.now() } }));
-    await new Promise((resolve) => { socket.once('data', resolve); });
   }
   await page.locator('.lane-names .figure').first().getByText('3', { exact: true }).waitFor();
   // Another process: another program alone would go on with them.

@@ -5,7 +5,7 @@ import { HOSTILE_NAMES, Node, closeBrowser, checkAccessibility, checkAllLayouts,
 
 /** @type {Node} */
 let node;
-before(async () => { node = await Node.start('tokenAuthOn: true'); });
+before(async () => { node = await Node.start(); });
 after(async () => { await closeBrowser(); await node?.stop(); });
 
 /** A client that stays until the test `t` ends. */

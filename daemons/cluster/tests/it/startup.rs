@@ -105,7 +105,8 @@ fn invalid_address_is_reported_with_exit_code_78() {
     let (code, stderr) = Daemon::start(dir.path(), "cluster:\n  addr: \"invalid-address\"\n").wait_for_exit();
     assert_eq!(code, 78, "{stderr}");
     assert!(stderr.contains("cluster.addr"), "{stderr}");
-    assert!(stderr.contains("invalid-address"), "{stderr}");
+    assert!(stderr.contains("wukongim.yaml:5"), "{stderr}");
+    assert!(!stderr.contains("invalid-address"), "{stderr}");
 }
 
 #[tokio::test]

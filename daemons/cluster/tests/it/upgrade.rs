@@ -312,8 +312,8 @@ async fn check_last_member(folder: &str) {
     let dir = tempfile::tempdir().expect("a step of the test");
     let stored = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/folder").join(folder);
     copy_dir(&stored, &dir.path().join("data"));
-    let daemon =
-        Daemon::start(dir.path(), "cluster: {nodeId: 251, addr: 'tcp://127.0.0.1:0', token: sixteen letters.}");
+    let cluster = "cluster: {nodeId: 251, addr: 'tcp://127.0.0.1:0', token: sixteen letters.}";
+    let daemon = Daemon::start(dir.path(), &format!("{}{cluster}", wk_testkit::node::OLD_DATA_CONFIG));
     let mut client = Client::connect(&daemon.socket).await;
     client
         .append(append_request(&[("new", vec![TestMessage::new(1, "ann", "", b"new")])]))

@@ -86,7 +86,8 @@ async fn bad_config_error_names_component_and_key() {
     std::fs::write(&file, "cluster:\n  addr: \"invalid-address\"\n").unwrap();
     let (code, log) = wait_exit(start(dir.path(), &["--config", file.to_str().unwrap()])).await;
     assert_eq!(code, Some(78), "{log}");
-    assert!(log.contains("cluster: cluster.addr = \"invalid-address\""), "{log}");
+    assert!(log.contains("cluster: cluster.addr is refused"), "{log}");
+    assert!(!log.contains("invalid-address"), "{log}");
     assert!(log.contains("wukongim.yaml:2"), "{log}");
 }
 

@@ -1,11 +1,12 @@
-// Two users of the published JS SDK chat through the node at a WebSocket address: node chat.mjs ws://HOST:PORT
+// Two users of the published JS SDK chat through a node: node chat.mjs ws://HOST:PORT http://HOST:API_PORT
 import { spawn } from 'node:child_process'
 import { createInterface } from 'node:readline'
 import { fileURLToPath } from 'node:url'
 
-const address = process.argv[2]
+const [address, api] = process.argv.slice(2)
 const CONNECTED = 1
 const SUCCESS = 1
+const WEB = 1
 
 const fail = (text) => {
   console.error(text)
@@ -36,7 +37,10 @@ class User {
   }
 
   async login() {
-    this.tell({ cmd: 'connect', addr: address, uid: this.uid, token: '' })
+    const credentials = { uid: this.uid, token: `token of ${this.uid}`, device_flag: WEB }
+    const response = await fetch(`${api}/user/token`, { method: 'POST', body: JSON.stringify(credentials) })
+    if (!response.ok) fail(`${this.uid}: no token: ${await response.text()}`)
+    this.tell({ cmd: 'connect', addr: address, ...credentials })
     await this.wait('status', (event) => event.status === CONNECTED)
   }
 

@@ -16,6 +16,7 @@ use wk_wire::{Connack, Connect, Flags, Recvack, SendRef, ServerFrame, Setting, V
 
 use crate::TEST_TIMEOUT;
 use crate::cert_authority::tls_connector;
+use crate::tokens::token_for;
 
 /// The time that every client states in its CONNECT. Unit: ms since 1970.
 pub const CLIENT_TIMESTAMP: i64 = 1_700_000_000_000;
@@ -36,9 +37,20 @@ pub struct Login {
 }
 
 impl Login {
-    /// Creates the login of an app with protocol version 5 and a device id derived from the uid.
+    /// Creates the login of an app with protocol version 5, a signed token, and a device id derived from the uid.
     pub fn new(uid: &str) -> Self {
-        Self { uid: uid.into(), token: String::new(), version: 5, device_flag: 0, device_id: format!("dev-{uid}") }
+        Self::with_flag(uid, 0)
+    }
+
+    /// Like [`Login::new`], for another device class. A signed token is valid for only one class.
+    pub fn with_flag(uid: &str, device_flag: u8) -> Self {
+        let token = token_for(uid, device_flag);
+        Self { uid: uid.into(), token, version: 5, device_flag, device_id: format!("dev-{uid}") }
+    }
+
+    /// Like [`Login::new`], with an empty token.
+    pub fn without_token(uid: &str) -> Self {
+        Self { token: String::new(), ..Self::new(uid) }
     }
 }
 

@@ -31,6 +31,7 @@ pub mod sdk;
 pub mod shards;
 pub mod socket_server;
 pub mod systemd;
+pub mod tokens;
 pub mod webhook_sink;
 
 use std::time::Duration;

@@ -17,6 +17,7 @@ use crate::TEST_TIMEOUT;
 use crate::http::Api;
 use crate::network::Machine;
 use crate::poll::Poller;
+use crate::tokens::secret_line;
 
 /// If the folder of a node has this subfolder, the node sees it in place of `/sys/fs/cgroup`.
 const CGROUP_DIR: &str = "cgroup";
@@ -37,10 +38,13 @@ const NODE_ID: u16 = 1001;
 /// In mode `test`, a node of a cluster gets shards when it has been fit for this long. Unit: ms.
 const STABLE_AFTER_MS: &str = "1000";
 
+/// Lines for `extra_yaml` without which a node refuses data of release 0.7 or older.
+pub const OLD_DATA_CONFIG: &str = "tokenAuthOn: true\ncustomerService.visitorsOn: false\n";
+
 /// Options of a node.
 #[derive(Debug, Clone, Default)]
 pub struct NodeOptions {
-    /// YAML lines added to the configuration, unindented top-level keys.
+    /// YAML lines added to the configuration, unindented top-level keys. The node also gets the [`secret_line`].
     pub extra_yaml: String,
 }
 
@@ -540,8 +544,10 @@ fn spawn_supervisor<'a>(
 fn config_text(dir: &Path, node_id: u16, machine: Option<&Machine>, extra_yaml: &str) -> String {
     let dir = dir.display();
     let (ip, [tcp, ws, http]) = machine.map_or((Ipv4Addr::LOCALHOST, [0; 3]), |machine| (machine.ip, MACHINE_PORTS));
+    let secret_line = secret_line(extra_yaml);
     format!(
-        "rootDir: {dir}\n\
+        "{secret_line}\
+         rootDir: {dir}\n\
          dataDir: {dir}/data\n\
          addr: tcp://{ip}:{tcp}\n\
          wsAddr: ws://{ip}:{ws}\n\

@@ -19,6 +19,7 @@ use wk_types::{Daemon, InstanceName};
 use crate::TEST_TIMEOUT;
 use crate::http::Api;
 use crate::node::{bin_dir, log_tail, pids_using_dir};
+use crate::tokens::secret_line;
 
 /// First passed descriptor.
 const FIRST_FD: i32 = 3;
@@ -62,9 +63,10 @@ impl SystemdNode {
         let ws = addr(1)?;
         let http = addr(2)?;
         let manager = addr(3)?;
+        let secret_line = secret_line(extra_yaml);
         let config = format!(
-            "rootDir: {root}\ndataDir: {root}/data\naddr: tcp://{tcp}\nwsAddr: ws://{ws}\nhttpAddr: {http}\n\
-             manager:\n  addr: {manager}\n\
+            "{secret_line}rootDir: {root}\ndataDir: {root}/data\naddr: tcp://{tcp}\nwsAddr: ws://{ws}\n\
+             httpAddr: {http}\nmanager:\n  addr: {manager}\n\
              supervisor:\n  runtimeDir: {root}/r\ncluster:\n  nodeId: {NODE_ID}\n  addr: tcp://127.0.0.1:0\n\
              {extra_yaml}\n"
         );

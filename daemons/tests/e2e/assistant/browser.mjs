@@ -14,5 +14,5 @@ const CONNECTED = 1
 sdk.connectManager.addConnectStatusListener((status) => {
   if (status === CONNECTED) sdk.chatManager.send(new MessageText('hi'), new Channel('bot', 1))
 })
-Object.assign(sdk.config, { addr: process.argv[1], uid: 'ann', token: 'any' })
+Object.assign(sdk.config, { addr: process.argv[1], uid: 'ann', token: process.argv[2], deviceFlag: 1 })
 sdk.connect()

@@ -15,6 +15,8 @@
 
 use std::path::Path;
 
+use wk_testkit::node::OLD_DATA_CONFIG;
+
 use super::*;
 
 async fn assert_repaired(api: &Api) -> anyhow::Result<()> {
@@ -31,9 +33,10 @@ async fn assert_repaired(api: &Api) -> anyhow::Result<()> {
 #[tokio::test]
 async fn conversations_of_0_5_are_right_at_both_feature_levels() -> anyhow::Result<()> {
     let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("../cluster/testdata/folder/v2-features-9");
-    let extra_yaml = "mode: test\nwhitelistOffOfPerson: false\nconversation: {exact: true}\n\
+    let config = "mode: test\nwhitelistOffOfPerson: false\nconversation: {exact: true}\n\
         cluster: {nodeId: 1001, addr: 'tcp://127.0.0.1:0', slotGroupCount: 2}";
-    let mut node = Node::start_with_data(&data, &NodeOptions { extra_yaml: extra_yaml.to_owned() }, &[]).await?;
+    let extra_yaml = format!("{OLD_DATA_CONFIG}{config}");
+    let mut node = Node::start_with_data(&data, &NodeOptions { extra_yaml }, &[]).await?;
     let api = node.api().await?;
     assert_repaired(&api).await?;
     send(&api, "ann", ("cat", 1)).await?;

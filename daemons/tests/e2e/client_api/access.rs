@@ -12,6 +12,7 @@ use wk_os::clock::unix_ms;
 use wk_testkit::client::{Client, Login};
 use wk_testkit::http::Api;
 use wk_testkit::node::{Node, NodeOptions};
+use wk_testkit::tokens::{SECRET, STORED_TOKENS_ONLY};
 use wk_types::channel::person_channel_id;
 use wk_types::{ChannelType, Reason};
 
@@ -125,7 +126,7 @@ async fn send_as_ann(api: &Api, (id, channel_type): (&str, u8), is_command: bool
 
 #[tokio::test]
 async fn only_channel_receivers_can_read_it() -> anyhow::Result<()> {
-    let extra_yaml = "tokenAuthOn: true\nclients:\n  addr: 127.0.0.1:0\n  editFor: 10m\nlogger:\n  level: 1".into();
+    let extra_yaml = format!("{STORED_TOKENS_ONLY}clients:\n  addr: 127.0.0.1:0\n  editFor: 10m\nlogger:\n  level: 1");
     let node = Node::start(&NodeOptions { extra_yaml }).await?;
     check_all_channel_types(&node).await.map_err(|err| err.context(node.log_tail()))
 }
@@ -235,14 +236,12 @@ async fn check_two_party_channels(api: &Api, ann: &ApiUser, eve: &ApiUser) -> an
 
 #[tokio::test]
 async fn signed_token_authorizes_until_sign_out() -> anyhow::Result<()> {
-    let secret = "0123456789abcdef0123456789abcdef";
-    let extra_yaml =
-        format!("tokenAuthOn: true\nclients:\n  addr: 127.0.0.1:0\n  secret: {secret}\nlogger:\n  level: 1");
+    let extra_yaml = "clients:\n  addr: 127.0.0.1:0\nlogger:\n  level: 1".into();
     let node = Node::start(&NodeOptions { extra_yaml }).await?;
-    check_signed_tokens(&node, secret).await.map_err(|err| err.context(node.log_tail()))
+    check_signed_tokens(&node).await.map_err(|err| err.context(node.log_tail()))
 }
 
-async fn check_signed_tokens(node: &Node, secret: &str) -> anyhow::Result<()> {
+async fn check_signed_tokens(node: &Node) -> anyhow::Result<()> {
     let api = node.api().await?;
     let client_api_url = format!("http://{}", node.listener_addr("clients").await?);
     let tcp = node.tcp_addr().await?;
@@ -251,8 +250,8 @@ async fn check_signed_tokens(node: &Node, secret: &str) -> anyhow::Result<()> {
         let claims = json!({"sub": "ann", "flag": 0, "iat": now, "exp": now + lifetime_s});
         wk_token::sign(&Key::new(HMAC_SHA256, secret.as_bytes()), &claims)
     };
-    let token = issue(secret, 3600.0);
-    let expired = issue(secret, -1.0);
+    let token = issue(SECRET, 3600.0);
+    let expired = issue(SECRET, -1.0);
     let wrong_key = issue("another secret with 32 characters", 3600.0);
     let login_reason = async |token: &str| {
         let login = Login { token: token.to_owned(), ..Login::new("ann") };

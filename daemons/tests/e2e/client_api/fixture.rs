@@ -4,15 +4,12 @@
 use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use ring::hmac::{HMAC_SHA256, Key};
 use serde_json::{Value, json};
 use wk_os::clock::unix_ms;
 use wk_testkit::client::{Client, Login};
 use wk_testkit::http::Api;
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::webhook_sink::WebhookSink;
-
-pub(crate) const SECRET: &str = "0123456789abcdef0123456789abcdef";
 
 /// Id and type of a channel.
 pub(super) type Channel<'a> = (&'a str, u8);
@@ -42,7 +39,7 @@ impl Fixture {
     pub(super) async fn start(ExtraConfig { clients, webhook, top_level }: ExtraConfig<'_>) -> anyhow::Result<Self> {
         let sink = WebhookSink::start().await?;
         let extra_yaml = format!(
-            "tokenAuthOn: true\nclients: {{{clients} addr: '127.0.0.1:0', secret: {SECRET}}}\n\
+            "clients: {{{clients} addr: '127.0.0.1:0'}}\n\
              webhook: {{{webhook} httpAddr: '{}', focusEvents: [msg.notify, msg.offline, msg.updated]}}\n{top_level}",
             sink.url()
         );
@@ -108,7 +105,7 @@ impl Fixture {
 pub(crate) fn signed_token(uid: &str, claims: &Value) -> String {
     let now = unix_ms() / 1000;
     let default_claims = json!({"sub": uid, "flag": 0, "level": 1, "iat": now, "exp": now + 3600});
-    wk_token::sign(&Key::new(HMAC_SHA256, SECRET.as_bytes()), &merge_fields(default_claims, claims))
+    wk_testkit::tokens::sign(&merge_fields(default_claims, claims))
 }
 
 fn merge_fields(mut object: Value, fields: &Value) -> Value {

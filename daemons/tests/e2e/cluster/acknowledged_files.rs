@@ -3,7 +3,7 @@
 
 use wk_testkit::damage::FileFault;
 use wk_testkit::manager::ManagerSession;
-use wk_testkit::node::bin_dir;
+use wk_testkit::node::{OLD_DATA_CONFIG, bin_dir};
 
 use super::*;
 use crate::damage::protected_files::{damage_all, read_contents, wait_contents};
@@ -18,7 +18,7 @@ const RECEIVERS: [&str; 2] = ["api", "plugin-host"];
 async fn start_old_cluster() -> anyhow::Result<[Node; 3]> {
     let ports: Vec<u16> = free_ports().take(3).collect();
     let options = |index: usize, seed: &str| {
-        let extra_yaml = format!("  {TOKEN_CONFIG}\n{seed}auth: {{users: ['root:{PASSWORD}:*']}}\n");
+        let extra_yaml = format!("  {TOKEN_CONFIG}\n{seed}{OLD_DATA_CONFIG}auth: {{users: ['root:{PASSWORD}:*']}}\n");
         let yaml = node_options(IDS[index], ports[index], &extra_yaml).extra_yaml;
         NodeOptions { extra_yaml: yaml.replace(&format!("slotGroupCount: {SHARD_COUNT}"), "slotGroupCount: 16") }
     };

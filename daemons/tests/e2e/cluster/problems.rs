@@ -9,7 +9,9 @@ use crate::needed_keys::{log_count, mute, noted_keys};
 
 const WEBHOOK_TITLE: &str = "Webhook default: events have waited";
 const PLUGIN_TITLE: &str = "Plugin broken.wkp is failing";
-const SETTING_TITLE: &str = "Node 1002: A setting is unsafe in production";
+const SETTING_TITLE: &str = "Node 1002: Changed settings require a restart of the supervisor";
+/// A setting that a reload cannot apply.
+const PENDING_SETTING: &str = "workers: {oneProcess: true}\n";
 
 /// Leaves out waiting times, which change between two requests, and the disk of the test machine.
 fn stable_titles<'a>(titles: impl Iterator<Item = &'a str>) -> BTreeSet<String> {
@@ -74,17 +76,17 @@ async fn status_and_manager_list_the_same_problems() -> anyhow::Result<()> {
     send(&first, "b25l").await?;
     std::fs::create_dir_all(first.dir().join("plugins"))?;
     std::fs::write(first.dir().join("plugins/broken.wkp"), "not executable")?;
-    edit_config(&second, "webhook: {", "retention: {maxAge: 6m}\nwebhook: {")?;
+    edit_config(&second, "webhook: {", &format!("{PENDING_SETTING}webhook: {{"))?;
     second.wkctl_ok(&["reload"]).await?;
     wait_listed(&manager, &[&first, &second, &third], &[WEBHOOK_TITLE, PLUGIN_TITLE, SETTING_TITLE]).await?;
     POLL.until_true("the setting in the JSON", async || {
         let output = second.wkctl_ok(&["status", "-o", "json"]).await.context("warnings keep the exit code 0")?;
         let status: Value = serde_json::from_str(&output)?;
         let mut problems = status["problems"].as_array().into_iter().flatten();
-        Ok(problems.any(|problem| problem["key"] == "unsafe setting" && problem["node"] == 1002))
+        Ok(problems.any(|problem| problem["key"] == "settings" && problem["node"] == 1002))
     })
     .await?;
-    for (path, text) in [("/web/", "没有执行权限"), ("/web/", "如指月份请写 180d"), ("/web/extensions", "连接被拒绝")]
+    for (path, text) in [("/web/", "没有执行权限"), ("/web/", "已更改的设置等待"), ("/web/extensions", "连接被拒绝")]
     {
         wait_shown(&manager, "zh-CN", path, text).await?;
     }
@@ -106,8 +108,8 @@ async fn status_and_manager_list_the_same_problems() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn status_says_when_it_cannot_get_the_problems() -> anyhow::Result<()> {
-    let node = Node::start(&NodeOptions { extra_yaml: "retention: {maxAge: 6m}\n".into() }).await?;
-    let warning = "warning: A setting is unsafe in production\n    retention.maxAge is 6m";
+    let node = Node::start(&NodeOptions { extra_yaml: "mode: release\ntokenAuthOn: false\n".into() }).await?;
+    let warning = "warning: Anybody can sign in as anybody\n    tokenAuthOn is off";
     POLL.until_true(warning, async || Ok(node.wkctl_ok(&["status"]).await?.contains(warning))).await?;
     node.wkctl_ok(&["stop", "api", "--force-alone"]).await?;
     let text = status_text(&node).await?;

@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 use wk_testkit::webhook_sink::WebhookSink;
 
 use super::*;
-use crate::client_api::fixture::{SECRET, signed_token};
+use crate::client_api::fixture::signed_token;
 
 #[tokio::test]
 async fn spooled_events_survive_node_drain_and_removal() -> anyhow::Result<()> {
@@ -47,9 +47,7 @@ async fn spooled_events_survive_node_drain_and_removal() -> anyhow::Result<()> {
 async fn follower_handles_3000_concurrent_syncs() -> anyhow::Result<()> {
     let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, files_max, files_max)?;
-    let [first, follower, _third] =
-        start_three_nodes_with(&format!("tokenAuthOn: true\nclients: {{addr: '127.0.0.1:0', secret: {SECRET}}}\n"))
-            .await?;
+    let [first, follower, _third] = start_three_nodes_with("clients: {addr: '127.0.0.1:0'}\n").await?;
     first.api().await?.create_group("g", &["ann", "bob"]).await?;
     sync_concurrently(&follower, r#"{"msg_count":1}"#).await?;
     // A request for a page is forwarded to the serving node.

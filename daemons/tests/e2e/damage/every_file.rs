@@ -7,9 +7,10 @@ use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use futures_util::{StreamExt, stream};
-use wk_config::Env;
+use wk_config::{Env, ProtectionRecord};
 use wk_testkit::crash_copy::copy_as_if_killed;
 use wk_testkit::damage::{FileFault, is_table};
+use wk_testkit::node::OLD_DATA_CONFIG;
 
 use super::*;
 use crate::backup::{populate, query_all};
@@ -119,7 +120,9 @@ impl Trial<'_> {
     /// Checks that a salvage gives a node that works, and that it has all data unless the file had rows.
     async fn check_salvage(&self, damaged: &Node) -> anyhow::Result<()> {
         let (new, report) = salvage(damaged).await?;
-        let node = Node::start_with_data(&new, &NodeOptions::default(), &[]).await?;
+        // Data without a record of their protections look like those of an older release.
+        let extra_yaml = if self.file == Path::new(ProtectionRecord::PATH) { OLD_DATA_CONFIG } else { "" }.to_owned();
+        let node = Node::start_with_data(&new, &NodeOptions { extra_yaml }, &[]).await?;
         let api = node.api().await?;
         if is_table(&self.file) || is_write_ahead_log(&self.file) {
             ensure!(report["complete"] == false || count_unreadable(&api).await? == 0, "{report}");

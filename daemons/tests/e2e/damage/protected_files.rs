@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt as _;
 
 use wk_testkit::damage::FileFault;
 use wk_testkit::manager::ManagerSession;
+use wk_testkit::node::OLD_DATA_CONFIG;
 use wk_testkit::poll::Poller;
 
 use super::*;
@@ -60,7 +61,7 @@ async fn wait_migrated(node: &Node) -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn single_node_repairs_its_files_from_the_log() -> anyhow::Result<()> {
-    let options = NodeOptions { extra_yaml: CONFIG.into() };
+    let options = NodeOptions { extra_yaml: format!("{OLD_DATA_CONFIG}{CONFIG}") };
     let env = [("WK_FAULT_RAISE_AFTER_MS", "100")];
     let mut node = Node::spawn_in(old_dir("v2-features-9-operators")?, None, &options, &env)?;
     node.wait_state("ready").await?;
@@ -155,7 +156,7 @@ async fn damage_without_a_good_copy_is_reported_and_replaces_no_backup() -> anyh
     let dir = old_dir("v2-features-9-operators")?;
     let good = read_files(dir.path());
     FILES.iter().try_for_each(|name| zero_silently(&dir.path().join("data").join(name)))?;
-    let options = NodeOptions { extra_yaml: CONFIG.into() };
+    let options = NodeOptions { extra_yaml: format!("{OLD_DATA_CONFIG}{CONFIG}") };
     let mut node = Node::spawn_in(dir, None, &options, &[("WK_FAULT_RAISE_AFTER_MS", "100")])?;
     ensure!(node.wait_started().await?);
     let backups = node.dir().join("backups/");
@@ -188,7 +189,7 @@ async fn member_of_0_5_repairs_files_that_have_no_checksums() -> anyhow::Result<
     let file = dir.path().join("data/api/jwt.secret");
     let secret = fs::read(&file)?;
     FileFault::FlipBit(0).apply(&file)?;
-    let extra_yaml = format!("{CONFIG}  addr: tcp://127.0.0.1:0\n  token: sixteen letters.\n");
+    let extra_yaml = format!("{OLD_DATA_CONFIG}{CONFIG}  addr: tcp://127.0.0.1:0\n  token: sixteen letters.\n");
     let node = Node::spawn_in(dir, None, &NodeOptions { extra_yaml }, &[])?;
     node.wait_state("ready").await?;
     wait_until("the repair", async || Ok((fs::read(&file)? == secret).then_some(()))).await?;

@@ -17,13 +17,13 @@ const PROXY_PORTS: [u16; 2] = [15_100, 15_200];
 /// `proxy_connect_timeout` of that compose file.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Returns the environment of node `n`, counted from 1. Only the address of the proxy differs from the compose file,
-/// which tells users to change it.
+/// Returns the environment of node `n`, counted from 1. It differs from the compose file only where users must change
+/// it: the address of the proxy, a cluster token, and no `WK_STRESS`.
 pub(super) fn node_env(n: u8, proxy_ip: Ipv4Addr) -> Vec<(String, String)> {
     let [tcp, ws] = PROXY_PORTS;
     let vars = [
         ("WK_CLUSTER_NODEID", format!("100{n}")),
-        ("WK_STRESS", "true".into()),
+        ("WK_CLUSTER_TOKEN", "sixteen letters.".into()),
         ("WK_MODE", "release".into()),
         ("WK_INTRANET_TCPADDR", format!("{proxy_ip}:{tcp}")),
         ("WK_EXTERNAL_WSADDR", format!("ws://{proxy_ip}:{ws}")),
@@ -43,7 +43,7 @@ pub(super) fn host_name(n: u8) -> String {
 }
 
 /// Settings of that file that have no effect here. A node must warn about them when it starts.
-pub(super) const IGNORED_SETTINGS: [&str; 2] = ["cluster.apiUrl", "environment WK_TRACE_ENDPOINT"];
+pub(super) const IGNORED_SETTINGS: [&str; 2] = ["environment WK_CLUSTER_APIURL", "environment WK_TRACE_ENDPOINT"];
 
 /// Accepts connections until it is dropped.
 #[derive(Debug)]

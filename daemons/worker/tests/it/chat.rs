@@ -41,9 +41,9 @@ async fn wait_until_settled(node: &TestNode) {
 async fn run_chat_scenario(window: Window) {
     let node = TestNode::start(window, |_| {}).await;
     let gateway = &node.gateway;
-    let u1 = gateway.login(1, "u1", "phone", "").await.unwrap();
-    let u1_pc = gateway.login(2, "u1", "pc", "").await.unwrap();
-    let u2 = gateway.login(3, "u2", "phone", "").await.unwrap();
+    let u1 = gateway.login(1, "u1", "phone").await.unwrap();
+    let u1_pc = gateway.login(2, "u1", "pc").await.unwrap();
+    let u2 = gateway.login(3, "u2", "phone").await.unwrap();
     for id in 1..=20 {
         gateway.send(&u1, id, ("u2", PERSON), 2, format!("hello {id}").as_bytes());
     }
@@ -94,16 +94,16 @@ async fn messages_are_delivered_with_window_of_one() {
 
 #[tokio::test]
 async fn tokens_kicks_and_presence() {
-    let node = TestNode::start(Window::default(), |config| config.token_auth_on = true).await;
+    let node = TestNode::start(Window::default(), |config| config.clients.secret.clear()).await;
     let gateway = &node.gateway;
-    assert_eq!(gateway.login(1, "u1", "old", "t1").await.err(), Some(Reason::AUTH_FAIL));
+    assert_eq!(gateway.login_with_token(1, "u1", "old", "t1").await.err(), Some(Reason::AUTH_FAIL));
     let mut admin = UserAdminClient::new(wk_rpc::dial(node.socket(Pool::User)).await.unwrap());
     let token =
         |token: &str| SetTokenRequest { uid: "u1".into(), token: token.into(), device_flag: 1, device_level: 1 };
     assert_eq!(admin.set_token(token("t1")).await.unwrap().into_inner().status, 200);
-    let old = gateway.login(2, "u1", "old", "t1").await.unwrap();
-    assert_eq!(gateway.login(3, "u1", "new", "x").await.err(), Some(Reason::AUTH_FAIL));
-    gateway.login(4, "u1", "new", "t1").await.unwrap();
+    let old = gateway.login_with_token(2, "u1", "old", "t1").await.unwrap();
+    assert_eq!(gateway.login_with_token(3, "u1", "new", "x").await.err(), Some(Reason::AUTH_FAIL));
+    gateway.login_with_token(4, "u1", "new", "t1").await.unwrap();
     let kicks = eventually(|| Some(gateway.state.lock().kicks.clone()).filter(|kicks| !kicks.is_empty())).await;
     assert_eq!(kicks, [(old.conn, "login in other device".to_owned())]);
     let online = admin.online(OnlineRequest { uids: vec!["u1".into(), "u9".into()] }).await.unwrap().into_inner().conns;
@@ -115,7 +115,7 @@ async fn tokens_kicks_and_presence() {
     admin.set_token(token("t2")).await.unwrap();
     eventually(|| (gateway.state.lock().kicks.len() >= 3).then_some(())).await;
     admin.quit(QuitRequest { uid: "u1".into(), device_flag: -1 }).await.unwrap();
-    assert_eq!(gateway.login(5, "u1", "new", "t2").await.err(), Some(Reason::AUTH_FAIL));
+    assert_eq!(gateway.login_with_token(5, "u1", "new", "t2").await.err(), Some(Reason::AUTH_FAIL));
     // A banned user gets neither token nor connection.
     let key = Some(pb::RowKey { table: pb::Table::ChannelInfo.into(), id: "u1".into(), sub: 1 });
     let row = pb::ChannelInfoRow { ban: true, ..pb::ChannelInfoRow::default() };
@@ -129,7 +129,7 @@ async fn tokens_kicks_and_presence() {
 async fn deny_list_applies_once_change_returns() {
     let node = TestNode::start(Window::default(), |_| {}).await;
     let gateway = &node.gateway;
-    let u1 = gateway.login(1, "u1", "d", "").await.unwrap();
+    let u1 = gateway.login(1, "u1", "d").await.unwrap();
     gateway.send(&u1, 1, ("u2", PERSON), 2, b"one");
     assert_eq!(gateway.wait_ack(1).await, success_ack(1, 1));
     let mut admin = UserAdminClient::new(wk_rpc::dial(node.socket(Pool::User)).await.unwrap());
@@ -143,7 +143,7 @@ async fn deny_list_applies_once_change_returns() {
 async fn system_uid_can_send_to_any_group_after_reload() {
     let node = TestNode::start(Window::default(), |_| {}).await;
     let gateway = &node.gateway;
-    let robot = gateway.login(1, "robot", "d", "").await.unwrap();
+    let robot = gateway.login(1, "robot", "d").await.unwrap();
     let mut admin = ChannelAdminClient::new(wk_rpc::dial(node.socket(Pool::Channel)).await.unwrap());
     admin.change(add_members(pb::List::Subscribers, "g1", GROUP_TYPE_CODE, &["u1"])).await.unwrap();
     gateway.send(&robot, 1, ("g1", GROUP), 2, b"one");
@@ -158,7 +158,7 @@ async fn system_uid_can_send_to_any_group_after_reload() {
 #[tokio::test]
 async fn online_query_accepts_100k_uids() {
     let node = TestNode::start(Window::default(), |_| {}).await;
-    node.gateway.login(1, "u1", "d", "").await.unwrap();
+    node.gateway.login(1, "u1", "d").await.unwrap();
     let mut admin = UserAdminClient::new(wk_rpc::dial(node.socket(Pool::User)).await.unwrap());
     let offline_uids = (0..100_000).map(|n| format!("{n:0>64}"));
     let uids = offline_uids.chain(["u1".to_owned()]).collect();

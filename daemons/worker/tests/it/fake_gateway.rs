@@ -18,6 +18,7 @@ use wk_link::{
 use wk_os::clock::monotonic_ms;
 use wk_rpc::NodeTableWatch;
 use wk_testkit::eventually;
+use wk_testkit::tokens::token_for;
 use wk_types::{Bucket, ChannelType, ConnId, Daemon, DeviceFlag, DeviceLevel, NodeId, Pool, ProcessAddr, Reason};
 use wk_wire::crypto::{self, KeyPair, Salt, SessionKeys};
 use wk_wire::{Flags, Recv, SendRef, Setting, Version, decode_recv};
@@ -148,8 +149,19 @@ impl FakeGateway {
         Self { state, user_workers, push_workers }
     }
 
+    /// Like [`Self::login_with_token`], with a signed token.
+    pub(crate) async fn login(&self, counter: u64, uid: &str, device: &str) -> Result<Client, Reason> {
+        self.login_with_token(counter, uid, device, &token_for(uid, 1)).await
+    }
+
     /// Sends a CONNECT. Returns the client, or the reason of the CONNACK if the login is refused.
-    pub(crate) async fn login(&self, counter: u64, uid: &str, device: &str, token: &str) -> Result<Client, Reason> {
+    pub(crate) async fn login_with_token(
+        &self,
+        counter: u64,
+        uid: &str,
+        device: &str,
+        token: &str,
+    ) -> Result<Client, Reason> {
         let conn = ConnId::new(NodeId(1), 0, counter);
         let pair = KeyPair::generate().unwrap();
         let body = Encoder::default().encode(&Connect {
@@ -164,6 +176,7 @@ impl FakeGateway {
             token,
             client_key: &pair.public_b64(),
             peer_addr: "test",
+            token_requirement: wk_link::TokenRequirement::None,
         });
         self.user_workers.push(Bucket::for_key(uid), Kind::Connect, body, RetainUntil::Settled, 0);
         let (reason, server_key, salt, body) = eventually(|| self.state.lock().connacks.get(&conn).cloned()).await;
@@ -195,7 +208,7 @@ impl FakeGateway {
             },
         );
         registered.await.unwrap();
-        assert!(connack.device_level == DeviceLevel::SLAVE || !token.is_empty());
+        assert!(connack.device_level == DeviceLevel::SLAVE || !token.contains('.'), "signed tokens have no level");
         let keys = crypto::agree(&pair, &server_key, Salt::parse(&salt).unwrap()).unwrap();
         Ok(Client { conn, uid: uid.to_owned(), keys })
     }

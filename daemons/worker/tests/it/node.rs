@@ -53,6 +53,7 @@ impl TestNode {
             data_dir: dir.path().join("data").display().to_string(),
             ..wk_config::Config::default()
         };
+        config.clients.secret = vec![wk_config::Secret::new(wk_testkit::tokens::SECRET)];
         configure(&mut config);
         let table = watch::channel(Arc::new(Table::default())).0;
         let watch = NodeTableWatch::from_channel(table.subscribe());

@@ -13,8 +13,8 @@ const PERSON: ChannelType = ChannelType::PERSON;
 
 async fn start() -> (TestNode, Client, Client) {
     let node = TestNode::start(Window::default(), |_| {}).await;
-    let u1 = node.gateway.login(1, "u1", "d", "").await.unwrap();
-    let u2 = node.gateway.login(2, "u2", "d", "").await.unwrap();
+    let u1 = node.gateway.login(1, "u1", "d").await.unwrap();
+    let u2 = node.gateway.login(2, "u2", "d").await.unwrap();
     (node, u1, u2)
 }
 
@@ -88,7 +88,7 @@ async fn message_is_delivered_after_crash_before_append_reply() {
 #[tokio::test]
 async fn journal_is_replayed_after_push_and_channel_crash() {
     let (mut node, u1, u2) = start().await;
-    let other = node.gateway.login(3, "u1", "d2", "").await.unwrap();
+    let other = node.gateway.login(3, "u1", "d2").await.unwrap();
     node.kill(Pool::Push);
     send(&node, &u1, 1..=5);
     for id in 1..=5 {

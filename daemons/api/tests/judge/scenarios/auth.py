@@ -1,4 +1,4 @@
-"""For a server with tokenAuthOn and a manager token "boss"."""
+"""For a server that checks tokens, admits visitors, and has the manager token "boss"."""
 
 from steps import Step, connect, frames, get, hooks, http, message, post, send
 

@@ -115,7 +115,7 @@ pub struct LoadPlan {
     pub repeats_refused: bool,
     /// Each stored message must reach a webhook sink.
     pub expects_webhooks: bool,
-    /// Token of all users. Empty: the server asks for none.
+    /// Token that the load stores for all users. Empty: each login has a signed token.
     pub token: String,
     /// Number of closed sets of users whose conversations a storm checks beside this load.
     pub model_workload_count: usize,

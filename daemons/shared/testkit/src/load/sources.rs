@@ -49,8 +49,10 @@ impl AnyClient {
     /// Logs in as connection `source` of the plan.
     pub(super) async fn connect(plan: &LoadPlan, source: usize, endpoint: &Endpoint) -> anyhow::Result<Self> {
         let conn = &plan.conns[source];
-        let mut login = Login { device_flag: conn.device_flag, ..Login::new(&plan.users[conn.user]) };
-        login.token.clone_from(&plan.token);
+        let mut login = Login::with_flag(&plan.users[conn.user], conn.device_flag);
+        if !plan.token.is_empty() {
+            login.token.clone_from(&plan.token);
+        }
         login.device_id = format!("{}-{source}", login.device_id);
         match conn.protocol {
             Protocol::Binary(version) => {

@@ -5,7 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use crate::{Options, TlsClient, route, ws};
 use anyhow::{Context, bail};
+use ring::hmac::{HMAC_SHA256, Key};
 use rustls::pki_types::ServerName;
+use serde_json::json;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpSocket;
 use wk_types::limits::FRAME_BODY_BYTES_MAX;
@@ -15,6 +17,16 @@ use wk_wire::{Connack, Connect, Flags, Frame, SendRef, ServerFrame, Setting, Ver
 
 /// Number of connections from each source address. Above 14,000 the kernel's search for a free port gets slow.
 const CONNS_PER_SOURCE_IP: usize = 10_000;
+
+fn login_token(options: &Options, uid: &str) -> String {
+    match &options.secret {
+        Some(secret) if options.token.is_empty() => {
+            let claims = json!({"sub": uid, "flag": DeviceFlag::APP.0, "exp": u32::MAX});
+            wk_token::sign(&Key::new(HMAC_SHA256, secret.as_bytes()), &claims)
+        }
+        _ => options.token.clone(),
+    }
+}
 
 async fn read_more(stream: &mut dyn AsyncStream, read_buf: &mut Vec<u8>, uid: &str) -> anyhow::Result<()> {
     if stream.read_buf(read_buf).await? == 0 {
@@ -77,10 +89,10 @@ impl Login {
         };
         let connect = Connect {
             version: VERSION.get(),
-            device_flag: DeviceFlag(0),
+            device_flag: DeviceFlag::APP,
             device_id: format!("load-{}{index}", options.prefix),
             uid: uid.clone(),
-            token: options.token.clone(),
+            token: login_token(options, &uid),
             client_timestamp: 0,
             client_key,
         };

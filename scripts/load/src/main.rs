@@ -152,9 +152,12 @@ struct Options {
     /// All connections except those of the light users belong to one user.
     #[arg(long)]
     one_user: bool,
-    /// Token of all users.
+    /// Token of all users, as `/user/token` has stored it.
     #[arg(long, default_value = "")]
     token: String,
+    /// `clients.secret` of the server. Without `--token`, each login gets a token that is signed with it.
+    #[arg(long, env = "WK_CLIENTS_SECRET", hide_env_values = true)]
+    secret: Option<String>,
     /// For `app`: address on which webhooks are received.
     #[arg(long, value_name = "ADDR")]
     backend: Option<SocketAddr>,

@@ -33,6 +33,7 @@ mod settle;
 mod soak;
 mod startup;
 mod throughput;
+mod tokens;
 mod wave;
 
 use std::path::{Path, PathBuf};

@@ -22,6 +22,7 @@ use super::original::OriginalServer;
 use super::procfs::Pids;
 use super::series::{Series, round};
 use super::startup::sleep;
+use super::tokens::load_command;
 
 mod highest_rate;
 
@@ -247,7 +248,7 @@ impl Bench {
 
     /// Returns the command for one part of the load.
     pub(super) fn app_command(&self, load: &str, endpoints: &Endpoints, backend: SocketAddr) -> Command {
-        let mut command = Command::new(self.bin_dir.join("wk-load"));
+        let mut command = load_command(&self.bin_dir);
         command.args(["app", load, "--addr", &endpoints.tcp, "--api", &endpoints.api, "--prefix", "partner0x"]);
         command.args(["--token", "benchmark", "--login-retries", "3", "--in-flight", MARKS_IN_FLIGHT]);
         command.args(["--backend", &backend.to_string()]);

@@ -22,6 +22,7 @@ use super::Bench;
 use super::cgroup::Cgroup;
 use super::procfs::Pids;
 use super::startup::sleep;
+use super::tokens::token_config;
 
 pub(super) const TCP_PORT: u16 = 5100;
 pub(super) const API_PORT: u16 = 5001;
@@ -242,7 +243,8 @@ impl ClusterNode {
         let cgroup = Cgroup::create(&format!("wk-bench-{}-{id}", std::process::id()))?;
         let file = dir.path().join("wukongim.yaml");
         let seed_ip = (size.nodes > 1).then(|| network.machine(1).ip);
-        fs::write(&file, render_config(dir.path(), number, machine.ip, seed_ip, size.shards) + &bench.config)?;
+        let config = render_config(dir.path(), number, machine.ip, seed_ip, size.shards);
+        fs::write(&file, token_config(&bench.config) + &config + &bench.config)?;
         let log = File::create(dir.path().join("supervisor.out"))?;
         let mut command = cgroup.command("nsenter");
         command.arg(format!("--net={}", machine.namespace.display())).arg(bin_dir.join("wksupervisor"));

@@ -18,6 +18,7 @@ use super::procfs::user_memory;
 use super::series::{as_f64, round};
 use super::settle::wait_until_idle;
 use super::startup::sleep;
+use super::tokens::load_command;
 
 /// Idle connections in a run of `idle`.
 const IDLE_CONNECTIONS: usize = 9_000;
@@ -176,7 +177,7 @@ impl Bench {
     }
 
     fn idle_command(&self, address: &str, first: usize, count: usize) -> Command {
-        let mut command = Command::new(self.bin_dir.join("wk-load"));
+        let mut command = load_command(&self.bin_dir);
         command.args(["idle", "--addr", address, "--prefix", PREFIX, "--first", &first.to_string()]);
         command.args(["--connections", &count.to_string()]);
         command

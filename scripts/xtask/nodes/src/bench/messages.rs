@@ -1,6 +1,6 @@
 //! Benchmarks with messages. They run wk-load against a node and use its report.
 
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
@@ -9,6 +9,7 @@ use xtask::steps::spinner;
 use super::Bench;
 use super::node::BenchNode;
 use super::procfs::Pids;
+use super::tokens::load_command;
 
 /// Messages of the benchmark `start`, in [`STARTUP_CHANNELS`] channels.
 pub(super) const STARTUP_MESSAGES: u64 = 1_000_000;
@@ -156,7 +157,7 @@ impl Bench {
         workload: &Workload,
         prefix: &str,
     ) -> anyhow::Result<Value> {
-        let mut command = Command::new(self.bin_dir.join("wk-load"));
+        let mut command = load_command(&self.bin_dir);
         command.arg(workload.subcommand).args(["--addr", addr, "--prefix", prefix, "--group", prefix]);
         command.args(workload.extra_args);
         let numbers = [

@@ -12,6 +12,7 @@ use xtask::steps::spinner;
 
 use super::http::HttpClient;
 use super::procfs::Pids;
+use super::tokens::token_config;
 
 /// Longest wait for a node to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
@@ -166,10 +167,11 @@ fn render_config(dir: &Path, extra_config: &str) -> String {
     let data = dir.display();
     // A YAML key can occur only once, so an extra `cluster:` replaces the default one.
     let cluster = if extra_config.contains("cluster:") { "" } else { "cluster: {addr: \"127.0.0.1:0\"}\n" };
+    let tokens = token_config(extra_config);
     format!(
         "mode: release\nrootDir: {data}\ndataDir: {data}/data\naddr: 127.0.0.1:0\nwsAddr: 127.0.0.1:0\n\
          httpAddr: 127.0.0.1:0\n\
-         manager: {{addr: \"127.0.0.1:0\"}}\n{cluster}{extra_config}\n"
+         manager: {{addr: \"127.0.0.1:0\"}}\n{cluster}{tokens}{extra_config}\n"
     )
 }
 

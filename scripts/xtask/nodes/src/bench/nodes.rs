@@ -21,6 +21,7 @@ use super::http::HttpClient;
 use super::procfs::{total_cpu_ns, user_memory};
 use super::series::{Series, as_f64, round};
 use super::startup::sleep;
+use super::tokens::load_command;
 
 /// Users of the loads `messages` and `deliveries`, for each node.
 const CONNECTIONS: usize = 1000;
@@ -261,7 +262,7 @@ impl Bench {
         prefix: &str,
         connections: usize,
     ) -> Command {
-        let mut command = Command::new(self.bin_dir.join("wk-load"));
+        let mut command = load_command(&self.bin_dir);
         command.args([subcommand, "--addr", &join_addresses(nodes, TCP_PORT), "--prefix", prefix]);
         command.args(["--connections", &connections.to_string()]).stderr(Stdio::inherit());
         command

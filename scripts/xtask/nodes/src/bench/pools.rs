@@ -2,7 +2,7 @@
 //! All rates are deliveries a second.
 
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
@@ -16,6 +16,7 @@ use super::cluster::interrupt_flag;
 use super::overload::check_gnuplot;
 use super::procfs::descriptor_count;
 use super::series::round;
+use super::tokens::load_command;
 use load::{PoolLoad, SENDERS, Sample};
 use quota::WorkerQuota;
 
@@ -215,7 +216,7 @@ impl PoolBench<'_> {
         let pids = load.node.pids();
         let wave_descriptors = descriptor_count(&pids) + clients as usize * 3 / 4;
         let addr = load.node.address("tcp")?;
-        let mut command = Command::new(self.bench.bin_dir.join("wk-load"));
+        let mut command = load_command(&self.bench.bin_dir);
         command.args(["wave", "--addr", &addr, "--sender-addr", &addr, "--prefix", "wave", "--timeout", "10"]);
         command.args(["--senders", "20", "--rate", "50", "--connections", &clients.to_string()]);
         command.args(["--seconds", &WAVE_SECONDS.to_string()]).stdout(Stdio::null());

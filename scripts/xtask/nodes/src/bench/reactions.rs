@@ -26,8 +26,7 @@ const CONNECTIONS: usize = 100;
 /// After this time without a notice, no more are expected.
 const QUIET_TIME: Duration = Duration::from_secs(3);
 /// Opens the client HTTP API, and keeps idle connections open.
-const CLIENT_PORT_CONFIG: &str =
-    "tokenAuthOn: true\nconnIdleTime: 1h\nclients: {addr: '127.0.0.1:0', idleTimeout: 1h}\n";
+const CLIENT_PORT_CONFIG: &str = "connIdleTime: 1h\nclients: {addr: '127.0.0.1:0', idleTimeout: 1h}\n";
 const TOKEN: &str = "secret";
 
 impl Bench {

@@ -1,7 +1,7 @@
 //! Benchmark of a reexec of the gateway while many clients are connected: how long the clients wait.
 
 use std::io::{BufRead, BufReader, Write};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use anyhow::{Context, ensure};
 use serde_json::Value;
@@ -9,6 +9,7 @@ use xtask::steps::spinner;
 
 use super::Bench;
 use super::node::BenchNode;
+use super::tokens::load_command;
 
 /// Connected clients, and how many of them send requests all the time.
 const CONNECTIONS: usize = 10_000;
@@ -30,7 +31,7 @@ impl Bench {
     }
 
     fn measure_reexecs(&self, node: &BenchNode) -> anyhow::Result<Value> {
-        let mut command = Command::new(self.bin_dir.join("wk-load"));
+        let mut command = load_command(&self.bin_dir);
         command.args(["exchange", "--addr", &node.address("tcp")?]);
         for (flag, value) in [("--connections", CONNECTIONS), ("--senders", PINGERS), ("--pause", PING_DELAY_MS)] {
             command.args([flag, &value.to_string()]);

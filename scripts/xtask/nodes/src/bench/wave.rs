@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -19,6 +19,7 @@ use super::procfs::Pids;
 use super::series::{Series, round};
 use super::settle::wait_until_idle;
 use super::startup::sleep;
+use super::tokens::load_command;
 use quota::{Limit, Quota};
 use users::{PREFIX, TOKEN};
 
@@ -227,7 +228,7 @@ impl WaveBench<'_> {
     /// Runs one wave under the quota, and returns the report of wk-load.
     fn measure(&self, endpoints: &Endpoints, mode: Mode, quota: &mut Quota) -> anyhow::Result<Value> {
         let options = self.options;
-        let mut command = Command::new(self.bench.bin_dir.join("wk-load"));
+        let mut command = load_command(&self.bench.bin_dir);
         command.args(["wave", "--addr", &endpoints.wave, "--sender-addr", &endpoints.tcp, "--api", &endpoints.api]);
         command.args(["--prefix", PREFIX, "--token", TOKEN, "--login-retries", "3"]);
         let numbers = [

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
-use std::process::{Child, ChildStdout, Command, Stdio};
+use std::process::{Child, ChildStdout, Stdio};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -16,6 +16,7 @@ use super::quota::{WorkerQuota, WorkerTimes};
 use crate::bench::node::BenchNode;
 use crate::bench::series::{as_f64, round};
 use crate::bench::startup::sleep;
+use crate::bench::tokens::load_command;
 
 /// Users who send, in the load for one worker.
 pub(super) const SENDERS: usize = 500;
@@ -97,7 +98,7 @@ impl<'a> PoolLoad<'a> {
                 node.post("/channel", &json!({"channel_id": id, "channel_type": 2, "subscribers": subscribers}))?;
             }
         }
-        let mut command = Command::new(settings.bench.bin_dir.join("wk-load"));
+        let mut command = load_command(&settings.bench.bin_dir);
         command.args(["paced", "--addr", &node.address("tcp")?, "--prefix", PREFIX]);
         command.args(["--connections", &CONNECTIONS.to_string(), "--members", &members.to_string()]);
         command.args(["--tick-ms", &format!("{:.0}", settings.tick_ms)]);

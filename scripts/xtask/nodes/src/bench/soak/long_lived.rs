@@ -2,7 +2,7 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::{Child, ChildStdout, Command, Stdio};
+use std::process::{Child, ChildStdout, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -14,6 +14,7 @@ use super::verdict::LongLivedReport;
 use crate::bench::cluster::{API_PORT, ClusterNode, TCP_PORT};
 use crate::bench::http::HttpClient;
 use crate::bench::startup::sleep;
+use crate::bench::tokens::load_command;
 
 pub(super) const CONNECTIONS: u64 = 10;
 /// Messages a second of all clients together. The senders are random, and each needs a turn in every minute.
@@ -59,7 +60,7 @@ impl LongLivedClients {
         for index in 0..CONNECTIONS {
             api.post("/user/token", &json!({"uid": format!("{prefix}{index}"), "token": TOKEN, "device_level": 1}))?;
         }
-        let mut command = Command::new(bin_dir.join("wk-load"));
+        let mut command = load_command(bin_dir);
         command.args(["paced", "--addr", &node.address(TCP_PORT), "--prefix", &prefix, "--token", TOKEN]);
         command.args(["--connections", &CONNECTIONS.to_string(), "--login-retries", "3", "--tick-ms", "100"]);
         let mut generator = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().context("run wk-load")?;

@@ -11,11 +11,10 @@ use wk_testkit::client::{Client, Login};
 use wk_testkit::http::Api;
 use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::original::FakeOriginal;
+use wk_testkit::tokens::STORED_TOKENS_ONLY;
 use wk_types::Reason;
 
 use crate::cluster::start_three_nodes;
-
-const TOKEN_AUTH_CONFIG: &str = "tokenAuthOn: true";
 
 /// Runs an import to its end. Returns the number of imported entries by kind, and the final state.
 async fn run_import(node: &Node, args: &[&str]) -> anyhow::Result<(BTreeMap<String, u64>, Value)> {
@@ -117,7 +116,7 @@ fn original_login(data: &Value, uid: &str) -> anyhow::Result<Login> {
 #[tokio::test]
 async fn import_preserves_messages_members_and_tokens() -> anyhow::Result<()> {
     let original = start_original().await?;
-    let node = Node::start(&NodeOptions { extra_yaml: TOKEN_AUTH_CONFIG.to_owned() }).await?;
+    let node = Node::start(&NodeOptions { extra_yaml: STORED_TOKENS_ONLY.to_owned() }).await?;
     let dry_run = run_import(&node, &[&original.url(), "--dry-run"]).await?;
     assert!(dry_run.0.is_empty(), "{}", dry_run.1);
     assert!(dry_run.1["end"]["text"].as_str().is_some_and(|text| text.contains("about")), "{}", dry_run.1);
@@ -128,6 +127,7 @@ async fn import_preserves_messages_members_and_tokens() -> anyhow::Result<()> {
     };
     assert_eq!(imported.get("messages").copied(), source_count("messages"), "{state}");
     assert!(state["left"].to_string().contains("wk.plugin.ai"), "{state}");
+    assert_eq!(source_count("members without a token"), Some(1), "only the agent `robot`: {state}");
     let data = original.data();
     for channel_row in data["logs"].as_array().context("logs")? {
         let id = channel_row["channel_id"].as_str().context("id")?;
@@ -179,9 +179,23 @@ async fn import_preserves_messages_members_and_tokens() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+async fn import_counts_the_members_without_a_token() -> anyhow::Result<()> {
+    let original = FakeOriginal::start("").await?;
+    original.mutate(|data| {
+        data["lists"]["group08/2/subscribers"] = json!(["user08", "guest1", "guest2"]);
+        data["lists"]["group09/2/subscribers"] = json!(["user09", "guest1"]);
+    });
+    original.add_message("guest3@user01", 1, &json!({"from_uid": "guest3"}))?;
+    let node = Node::start(&NodeOptions::default()).await?;
+    let report = node.wkctl_ok(&["import", &original.url()]).await?;
+    assert!(report.contains("warning: members without a token: 3. They cannot log in"), "{report}");
+    Ok(())
+}
+
+#[tokio::test]
 async fn repeated_import_is_incremental() -> anyhow::Result<()> {
     let original = start_original().await?;
-    let node = Node::start(&NodeOptions { extra_yaml: TOKEN_AUTH_CONFIG.to_owned() }).await?;
+    let node = Node::start(&NodeOptions { extra_yaml: STORED_TOKENS_ONLY.to_owned() }).await?;
     run_import(&node, &[&original.url()]).await?;
     assert_eq!(run_import(&node, &[&original.url()]).await?.0, BTreeMap::new());
 

@@ -31,10 +31,12 @@ pub(super) enum Category {
     /// Messages that the retention limits of this node will soon delete.
     OverRetention,
     Streams,
+    /// Members of groups and of one-to-one chats who never got a token.
+    WithoutToken,
 }
 
 impl Category {
-    const ALL: [Self; 12] = [
+    const ALL: [Self; 13] = [
         Self::Users,
         Self::Tokens,
         Self::Conversations,
@@ -47,6 +49,7 @@ impl Category {
         Self::Messages,
         Self::OverRetention,
         Self::Streams,
+        Self::WithoutToken,
     ];
 
     fn name(self) -> &'static str {
@@ -63,6 +66,7 @@ impl Category {
             Self::Messages => "messages",
             Self::OverRetention => "messages beyond `retention`, about",
             Self::Streams => "streams",
+            Self::WithoutToken => "members without a token",
         }
     }
 }
@@ -167,6 +171,10 @@ impl Progress {
                 skipped.examples.push(example.to_owned());
             }
         }
+    }
+
+    pub(super) fn add_warning(&self, text: String) {
+        self.state.lock().warnings.push(text);
     }
 
     /// Sets the reason why the run makes no progress. Empty: the run makes progress.

@@ -187,7 +187,9 @@ impl ImportRun {
             checkpoint.cursor_created_at = 0;
             checkpoint.missing_messages = 0;
         }
-        self.save().await
+        self.save().await?;
+        self.warn_about_missing_tokens();
+        Ok(())
     }
 
     /// Imports changes since the start of this run, which may have been long ago.

@@ -78,13 +78,13 @@ impl ImportRun {
 
     /// Creates rows for users who have none here. Returns these users.
     pub(super) async fn create_user_rows(&self, users: &[User]) -> Result<Vec<String>, ImportError> {
-        let stored = self.target.read_rows(users.iter().map(user_row_key).collect()).await?;
+        let stored = self.target.read_rows(users.iter().map(|user| user_row_key(&user.uid)).collect()).await?;
         let missing: Vec<&User> =
             users.iter().zip(stored).filter(|(_, row)| row.is_none()).map(|(user, _)| user).collect();
         let mut commands = Vec::with_capacity(missing.len());
         for user in &missing {
             let row = pb::UserRow { created_at_ms: user.created_at / 1_000_000 };
-            commands.push(put_command(&user.uid, user_row_key(user), row.encode_to_vec()));
+            commands.push(put_command(&user.uid, user_row_key(&user.uid), row.encode_to_vec()));
         }
         self.target.write(&commands).await?;
         self.progress.add_imported(Category::Users, missing.len(), 0);
@@ -95,7 +95,20 @@ impl ImportRun {
     pub(super) async fn import_user_data(&self, uids: &[String]) -> Result<(), ImportError> {
         let is_pending = |uid: &&String| **uid != SYSTEM_UID && self.check_id(uid) && self.mark_visited("person", uid);
         let uids: Vec<&String> = uids.iter().filter(is_pending).collect();
+        let rows = self.target.read_rows(uids.iter().map(|uid| user_row_key(uid)).collect()).await?;
+        self.progress.add_found(Category::WithoutToken, rows.iter().filter(|row| row.is_none()).count());
         try_for_each(uids, self.concurrency, |uid| self.import_one_user(uid)).await
+    }
+
+    /// Warns about the members who cannot log in, because the old server has admitted them without a token.
+    pub(super) fn warn_about_missing_tokens(&self) {
+        let count = self.progress.found_count(Category::WithoutToken);
+        if count > 0 {
+            self.progress.add_warning(format!(
+                "members without a token: {count}. They cannot log in until your backend gives them one, unless \
+                 tokenAuthOn is false"
+            ));
+        }
     }
 
     async fn import_one_user(&self, uid: &str) -> Result<(), ImportError> {
@@ -367,8 +380,8 @@ impl ImportRun {
     }
 }
 
-fn user_row_key(user: &User) -> pb::RowKey {
-    pb::RowKey { table: pb::Table::User.into(), id: user.uid.clone(), sub: 0 }
+fn user_row_key(uid: &str) -> pb::RowKey {
+    pb::RowKey { table: pb::Table::User.into(), id: uid.to_owned(), sub: 0 }
 }
 
 fn to_conversation(uid: &str, row: SyncedConversation) -> Conversation {

@@ -70,8 +70,8 @@ texts! {
     profile_tokens = "Tokens", "令牌";
     profile_token_set = "set", "设置于";
     profile_token_removed = "signed out", "登出于";
-    profile_no_tokens = "No token is set. Apps need one if tokenAuthOn is true.",
-        "未设置。仅在 tokenAuthOn 为 true 时需要。";
+    profile_no_tokens = "No token is set. Apps need one unless tokenAuthOn is false.",
+        "未设置。除非 tokenAuthOn 为 false，否则应用需要令牌。";
     profile_remove_token = "Remove…", "移除…";
     profile_messages = "Messages of this user", "此用户的消息";
     profile_conversations = "Conversations", "会话";

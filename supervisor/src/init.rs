@@ -1,8 +1,7 @@
 //! `wksupervisor init`: writes the first configuration of a node, or the files of a new cluster
 //! (`docs/start/install.md`).
 //!
-//! The files name every recommended key, so a later release cannot change their meaning. A refusal changes nothing, and
-//! no secret is printed.
+//! The files have secrets, addresses and the recommended keys. A refusal changes nothing, and no secret is printed.
 
 mod cluster_nodes;
 mod error;
@@ -49,7 +48,7 @@ pub fn run(options: &Options, program: &Path, env: &Env, unit_dirs: &[&Path]) ->
         write_cluster(&nodes, env)?;
         return Ok(next_steps::for_cluster(&nodes, program));
     }
-    let installation = Installation::find(options.config.as_deref(), env, unit_dirs);
+    let installation = Installation::find(options.config.as_deref(), env, unit_dirs)?;
     let data = options.data.as_deref().map(absolute);
     if data.is_some() && installation.kind == Kind::Package {
         return Err(InitError::DataWithPackage);
@@ -110,7 +109,7 @@ fn node_folders(config: &Config) -> [PathBuf; 3] {
     [config.root_path(), config.data_path(), config.logs_path()]
 }
 
-/// Refuses a node that runs or has data. New secrets and token checks would lock out its backend and its users.
+/// Refuses a node that runs or has data. New secrets would lock out its backend and its users.
 fn ensure_unused(config: &Config) -> Result<(), InitError> {
     let data = config.data_path();
     if let Some(stop_command) = wk_ctl::stop_advice_for(&data) {

@@ -10,9 +10,10 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::Exit;
 
 use crate::cli::{CheckArgs, Command, OutputFormat};
+use crate::config_loading::ConfigSource;
 use crate::discovery::{NodeSelector, NodeState};
 use crate::failure::Failure;
-use crate::installation::CONFIG_PATH;
+use crate::installation::{self, CONFIG_PATH, SUPERVISOR_UNIT};
 use crate::{client, json, launch};
 
 /// Timeout of a check in the supervisor. It reads the descriptors of all processes.
@@ -21,7 +22,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 /// The supervisor has the variables and the rights with which it would reload.
 pub(crate) async fn run_in_supervisor(dir: &Path, args: CheckArgs, output: OutputFormat) -> Result<Exit, Failure> {
     client::ensure_responsive(dir).await?;
-    let request = pb::CheckRequest { strict: args.strict, production: args.production };
+    let request = pb::CheckRequest { strict: args.strict };
     let reply = client::dial(dir, CHECK_TIMEOUT).await?.check(request).await?.into_inner();
     print(&reply.report, reply.code == 0, output)
 }
@@ -35,15 +36,21 @@ pub(crate) async fn run_without_supervisor(
 ) -> Result<Exit, Failure> {
     let Command::Check(args) = command else { return Err(Failure::misrouted()) };
     let mut check = launch::supervisor_command("check")?;
+    let record = launch::record_of(node, state);
     if node.is_for_installation() {
-        if std::fs::File::open(CONFIG_PATH).is_err_and(|err| err.kind() == io::ErrorKind::PermissionDenied) {
-            return Err(Failure::new(Exit::Denied, format!("{CONFIG_PATH}: permission denied; run this as root")));
+        let file = installation::unit(SUPERVISOR_UNIT).config_path().unwrap_or_else(|| CONFIG_PATH.into());
+        if std::fs::File::open(&file).is_err_and(|err| err.kind() == io::ErrorKind::PermissionDenied) {
+            return Err(Failure::new(Exit::Denied, format!("{}: permission denied; run this as root", file.display())));
         }
-        check.args(["--config", CONFIG_PATH]);
+        check.arg("--config").arg(file);
         if matches!(state, NodeState::Units { .. }) {
             check.arg("--units");
         }
-    } else if let Some(mut record) = launch::record_of(node, state) {
+    } else if !matches!(state, NodeState::Unsupervised { .. })
+        && let Some(file) = launch::new_file(record.as_ref(), node)?
+    {
+        check.args(ConfigSource::new(Some(&file), None, node.runtime).to_args());
+    } else if let Some(mut record) = record {
         if let Some(reason) = launch::refusal_of(&record, state, node.env) {
             json::print_warning(output, &format!("`wkctl start` needs --config or --data, because {reason}"));
         }
@@ -56,10 +63,8 @@ pub(crate) async fn run_without_supervisor(
         let text = "no start of this node is recorded; `wksupervisor check --config FILE` checks a file";
         return Err(Failure::new(Exit::Unreachable, text));
     }
-    for (flag, is_given) in [("--strict", args.strict), ("--production", args.production)] {
-        if is_given {
-            check.arg(flag);
-        }
+    if args.strict {
+        check.arg("--strict");
     }
     let result = check.stderr(Stdio::inherit()).stdout(Stdio::piped()).spawn().map_err(launch::spawn_failure)?;
     let result = result.wait_with_output().await?;

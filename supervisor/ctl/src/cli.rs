@@ -93,9 +93,9 @@ pub(crate) struct CheckArgs {
     /// Treat unknown configuration keys as errors
     #[arg(long)]
     pub(crate) strict: bool,
-    /// Treat settings that are unsafe in production as errors
-    #[arg(long)]
-    pub(crate) production: bool,
+    /// Has no effect: every check refuses settings that are unsafe in production
+    #[arg(long, hide = true)]
+    production: bool,
 }
 
 /// Commands. The first paragraph of a comment is the summary in the overview ([`help`]).
@@ -133,7 +133,7 @@ pub(crate) enum Command {
     Start {
         /// Daemons or instances
         names: Vec<String>,
-        /// Configuration file, for a node without a systemd unit
+        /// Configuration file, for a node without a systemd unit; default: WK_CONFIG, or else ./wukongim.yaml
         #[arg(long, value_name = "FILE", conflicts_with_all = ["names", "no_rollback", "keep_going"])]
         config: Option<PathBuf>,
         /// Folder for data and logs, for a node without a systemd unit; overrides rootDir and dataDir

@@ -7,9 +7,10 @@ mod env_syntax;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use wk_config::{ConfigError, Env, Inputs, LoadedConfig};
+use wk_config::{ConfigError, Env, Inputs, LoadedConfig, Problem, Source};
 use wk_types::hash::fnv1a64;
 
+pub(crate) use env_files::is_unset;
 pub use env_files::{EnvFileProblem, EnvFiles};
 
 use crate::programs::absolute_keeping_links;
@@ -17,7 +18,7 @@ use crate::programs::absolute_keeping_links;
 /// Where the configuration comes from.
 #[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args, Serialize, Deserialize)]
 pub struct ConfigSource {
-    /// Configuration file
+    /// Configuration file; default: WK_CONFIG, or else the file that `wksupervisor init` writes
     #[arg(long = "config", value_name = "FILE")]
     #[serde(rename = "config")]
     pub file: Option<PathBuf>,
@@ -35,10 +36,6 @@ pub struct ConfigSource {
     #[arg(skip)]
     #[serde(skip)]
     pub strict: bool,
-    /// Treat settings that are unsafe in production as errors of a check
-    #[arg(skip)]
-    #[serde(skip)]
-    pub production: bool,
 }
 
 /// A valid configuration, and the sources from which it was read.
@@ -107,6 +104,14 @@ impl ConfigSource {
         }
         flags
     }
+}
+
+/// Refusal of a whole file.
+pub(crate) fn file_error(path: &Path, text: &str) -> ConfigError {
+    let source = Source::File(path.display().to_string());
+    let allowed = text.to_owned();
+    let problem = Problem { component: "config", key: String::new(), allowed, source };
+    ConfigError { problems: vec![problem] }
 }
 
 /// A slash at the end, which shell completion adds, must not make another configuration.

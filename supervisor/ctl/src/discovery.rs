@@ -12,14 +12,13 @@ use std::path::{Path, PathBuf};
 use wk_config::{Config, Env, is_trusted_base, runtime_bases};
 use wk_types::Exit;
 
-pub(crate) use advice::{describe_daemons, owner_name};
+pub(crate) use advice::{describe_daemons, owner_name, user_name};
 pub use evidence::lock_holder;
 pub(crate) use evidence::{Evidence, UnsupervisedDaemon, is_own, runs_a_node, runtime_dir_of_pid};
 
 use crate::config_loading::ConfigSource;
 use crate::failure::Failure;
 use crate::installation::{self, RUNTIME_BASE};
-use crate::saved_config::SavedConfig;
 use crate::start_record::{RecordDir, StartRecord};
 use crate::systemd_mode::{SystemdMode, UnitStates};
 
@@ -160,7 +159,7 @@ impl NodeSelector<'_> {
             let loaded = if installation::is_installed() {
                 installation::load()
             } else {
-                ConfigSource::default().load(self.env, &[])
+                ConfigSource::default().with_found_file(self.env).and_then(|source| source.load(self.env, &[]))
             };
             let configured = loaded.ok().map(|loaded| loaded.values.config.logs_path());
             logs_dirs.extend(configured.filter(|dir| written_at(dir).is_some()));
@@ -180,11 +179,7 @@ fn is_in_runtime(dir: &Path, runtime: &Path) -> bool {
 
 /// Logs of the node that was last started in this runtime folder.
 pub(crate) fn logs_dir_of(dir: &Path) -> Option<PathBuf> {
-    if let Ok(target) = fs::read_link(dir.join(LOGS_LINK)) {
-        return Some(target);
-    }
-    // UNTIL 0.8: a supervisor of 0.6 makes no link.
-    Some(SavedConfig::read(dir)?.settings()?.logs_path())
+    fs::read_link(dir.join(LOGS_LINK)).ok()
 }
 
 /// Runtime folders of the records. After a reboot, another user can have created one with the same name.

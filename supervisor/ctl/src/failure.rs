@@ -9,7 +9,7 @@ use wk_types::Exit;
 use crate::client::{self, RESPONSE_TIMEOUT};
 
 /// Message when the running supervisor does not know a call.
-pub(crate) const OLD_SUPERVISOR_MESSAGE: &str = "the running supervisor is older than this wkctl and does not know \
+const OLD_SUPERVISOR_MESSAGE: &str = "the running supervisor is older than this wkctl and does not know \
     the command; `wkctl reexec` starts the installed one";
 
 /// Error of a command that could not do its work.
@@ -42,6 +42,12 @@ impl Failure {
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)
+    }
+}
+
+impl From<wk_config::ConfigError> for Failure {
+    fn from(err: wk_config::ConfigError) -> Self {
+        Self::new(Exit::BadConfig, err.to_string())
     }
 }
 

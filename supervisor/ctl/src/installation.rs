@@ -1,14 +1,19 @@
 //! Reads what systemd knows about this node: its units with their drop-ins, the file of variables, and the
 //! configuration. Changes nothing.
 
+mod unit_syntax;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use wk_config::{ConfigError, Env, Problem, Source};
+use nix::unistd::User;
+use wk_config::{ConfigError, Env};
 
-use crate::config_loading::{ConfigSource, EnvFileProblem, EnvFiles, Loaded};
+use crate::config_loading::{ConfigSource, EnvFileProblem, EnvFiles, Loaded, file_error, is_unset};
+use crate::systemd_mode::{SystemdMode, UnitStates};
+use unit_syntax::{Assignment, expand_specifiers, parse_assignments, split_words};
 
 /// Configuration file of the packaged units.
 pub const CONFIG_PATH: &str = "/etc/wukongim/wukongim.yaml";
@@ -16,6 +21,8 @@ pub const CONFIG_PATH: &str = "/etc/wukongim/wukongim.yaml";
 pub const ENV_FILE_PATH: &str = "/etc/default/wukongim";
 /// The unit that runs the supervisor.
 pub const SUPERVISOR_UNIT: &str = "wukongim.service";
+/// The unit of the cluster daemon, if each daemon has its own.
+pub const CLUSTER_UNIT: &str = "wk-cluster.service";
 /// Target that runs each daemon as a unit of its own.
 pub const TARGET_UNIT: &str = "wukongim.target";
 /// Folders with units, in order of priority. Source: systemd.unit(5).
@@ -45,38 +52,34 @@ pub struct Unit {
     assignments: Vec<Assignment>,
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Assignment {
-    file: PathBuf,
-    section: String,
-    key: String,
-    value: String,
-}
-
 impl Unit {
-    /// Finds a unit in the first folder that has it. Drop-ins come after it: first those for all units of its type,
-    /// then its own, each group sorted by name. If two have the same name, the one in the folder with the higher
-    /// priority is used.
+    /// Finds a unit in the first folder that has it. Its drop-ins come after it, sorted by name: its own, those for the
+    /// prefixes of its name, and those for its type. Of two with the same name, the more specific one is used, and then
+    /// the one in the folder with the higher priority. Source: systemd.unit(5).
     #[must_use]
     pub fn find(dirs: &[&Path], name: &str) -> Option<Self> {
         let path = dirs.iter().map(|dir| dir.join(name)).find(|path| path.exists())?;
         let kind = name.rsplit('.').next().unwrap_or_default();
-        let drop_ins = [format!("{kind}.d"), format!("{name}.d")].into_iter().flat_map(|subdir| {
-            let mut by_name = BTreeMap::new();
+        let prefixes = name.match_indices('-').map(|(index, _)| format!("{}-.{kind}", name.split_at(index).0));
+        let mut drop_ins = BTreeMap::new();
+        for subject in [kind.to_owned()].into_iter().chain(prefixes).chain([name.to_owned()]) {
             for dir in dirs.iter().rev() {
-                let entries = fs::read_dir(dir.join(&subdir)).into_iter().flatten().flatten();
-                by_name.extend(
-                    entries
-                        .filter(|f| f.path().extension().is_some_and(|e| e == "conf"))
-                        .map(|f| (f.file_name(), f.path())),
-                );
+                let entries = fs::read_dir(dir.join(format!("{subject}.d"))).into_iter().flatten().flatten();
+                let files = entries.filter(|file| file.path().extension().is_some_and(|e| e == "conf"));
+                drop_ins.extend(files.map(|file| (file.file_name(), file.path())));
             }
-            by_name.into_values()
-        });
-        let files = std::iter::once(path.clone()).chain(drop_ins);
+        }
+        let files = std::iter::once(path.clone()).chain(drop_ins.into_values());
         let assignments =
             files.flat_map(|file| parse_assignments(&fs::read_to_string(&file).unwrap_or_default(), &file)).collect();
         Some(Self { path, assignments })
+    }
+
+    /// Stands in for a unit of the package that is not installed.
+    fn packaged() -> Self {
+        let path = PathBuf::from(SUPERVISOR_UNIT);
+        let text = format!("[Service]\nExecStart=wksupervisor --config {CONFIG_PATH}\nEnvironmentFile={ENV_FILE_PATH}");
+        Self { assignments: parse_assignments(&text, &path), path }
     }
 
     /// Assignments of these keys with their files, in the order in which they take effect.
@@ -95,23 +98,39 @@ impl Unit {
         matching.map(|k| k.value.as_str()).filter(|value| !value.is_empty())
     }
 
-    /// Words of a list in the section `Service`. Assignments add to the list, and an empty one clears it.
-    pub fn values(&self, key: &str) -> Vec<&str> {
-        let mut words = Vec::new();
+    /// Words of a list in the section `Service`.
+    pub fn values(&self, key: &str) -> Vec<String> {
+        self.list(key).into_iter().flat_map(split_words).map(|word| self.expand(&word)).collect()
+    }
+
+    /// Values of a list in the section `Service`. Assignments add to the list, and an empty one clears it.
+    fn list(&self, key: &str) -> Vec<&str> {
+        let mut values = Vec::new();
         for assignment in self.assignments.iter().filter(|k| k.section == "Service" && k.key == key) {
             if assignment.value.is_empty() {
-                words.clear();
+                values.clear();
+            } else {
+                values.push(assignment.value.as_str());
             }
-            words.extend(assignment.value.split_whitespace());
         }
-        words
+        values
+    }
+
+    fn expand(&self, text: &str) -> String {
+        expand_specifiers(text, &self.path.file_name().unwrap_or_default().to_string_lossy())
+    }
+
+    /// Value of an option in the command line of the unit.
+    fn option(&self, name: &str) -> Option<PathBuf> {
+        let words = self.values("ExecStart");
+        let index = words.iter().position(|word| word.split('=').next() == Some(name))?;
+        let joined = words.get(index)?.split_once('=').map(|(_, value)| value);
+        joined.or(words.get(index + 1).map(String::as_str)).map(PathBuf::from)
     }
 
     /// Value of `--config` in the command line of the unit.
     pub fn config_path(&self) -> Option<PathBuf> {
-        let words = self.values("ExecStart");
-        let index = words.iter().position(|w| *w == "--config")?;
-        words.get(index + 1).map(PathBuf::from)
+        self.option("--config")
     }
 
     /// Whether the unit runs the node of this source.
@@ -119,15 +138,51 @@ impl Unit {
         self.config_path().is_some_and(|path| names_only(source, &path))
     }
 
-    /// Variables that the unit sets itself. Those in its files override them. Source: systemd.exec(5).
-    pub fn inline_variables(&self) -> Vec<(String, String)> {
-        let pairs = self.values("Environment").into_iter().filter_map(|pair| pair.trim_matches('"').split_once('='));
-        pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+    /// Environment in which systemd starts the unit: the working folder and the variables that the unit sets itself,
+    /// and the files whose variables override them. Source: systemd.exec(5).
+    pub fn environment(&self) -> (Env, EnvFiles) {
+        let user = User::from_name(self.value("User").unwrap_or("root")).ok().flatten();
+        let home = user.map(|user| user.dir.display().to_string());
+        // A folder or file that may be missing is marked with `-`.
+        let working_dir = match self.value("WorkingDirectory").map_or("/", |dir| dir.trim_start_matches('-')) {
+            "~" => home.clone().unwrap_or_else(|| "/".to_owned()),
+            dir => self.expand(dir),
+        };
+        let words = self.values("Environment");
+        let home = home.as_deref().map(|home| ("HOME", home));
+        let mut variables: BTreeMap<&str, &str> = home.into_iter().collect();
+        variables.extend(words.iter().filter_map(|word| word.split_once('=')));
+        let unset = self.values("UnsetEnvironment");
+        variables.retain(|name, value| !is_unset(&unset, name, value));
+        let patterns = self.list("EnvironmentFile").into_iter().map(|path| self.expand(path.trim_start_matches('-')));
+        let files = EnvFiles::unapplied(patterns.flat_map(matching_files).collect(), &unset);
+        (Env::from_pairs(variables).with_working_dir(working_dir), files)
     }
 
-    pub fn env_files(&self) -> Vec<PathBuf> {
-        self.values("EnvironmentFile").iter().map(|path| path.trim_start_matches('-').into()).collect()
+    /// The configuration as this unit reads it.
+    ///
+    /// # Errors
+    /// It is invalid, or this user cannot read it or its variables.
+    pub fn load(&self) -> Result<Loaded, ConfigError> {
+        let (env, env_files) = self.environment();
+        let file = self.config_path().unwrap_or_else(|| CONFIG_PATH.into());
+        let paths =
+            ConfigSource::new(Some(&file), self.option("--data").as_deref(), self.option("--runtime").as_deref());
+        let loaded = ConfigSource { env_files, ..paths }.load(&env, &[])?;
+        for problem in &loaded.env_file_problems {
+            if let EnvFileProblem::Unreadable { path, error, .. } = problem {
+                return Err(file_error(path, &format!("the file cannot be read: {error}")));
+            }
+        }
+        Ok(loaded)
     }
+}
+
+/// The files that match a pattern. Without any, the pattern itself, because such a file may appear later.
+fn matching_files(pattern: String) -> Vec<PathBuf> {
+    let options = glob::MatchOptions { require_literal_leading_dot: true, ..glob::MatchOptions::new() };
+    let files: Vec<PathBuf> = glob::glob_with(&pattern, options).into_iter().flatten().flatten().collect();
+    if files.is_empty() { vec![pattern.into()] } else { files }
 }
 
 /// Whether the source is this configuration file, without options for folders.
@@ -139,19 +194,25 @@ fn canonical(path: &Path) -> PathBuf {
     fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf())
 }
 
-fn supervisor_unit() -> Option<Unit> {
+pub(crate) fn supervisor_unit() -> Option<Unit> {
     Unit::find(&UNIT_DIRS.map(Path::new), SUPERVISOR_UNIT)
 }
 
+/// The installed unit with this name, or else the settings that all units of the package have.
+pub fn unit(name: &str) -> Unit {
+    Unit::find(&UNIT_DIRS.map(Path::new), name).unwrap_or_else(Unit::packaged)
+}
+
 /// Files of variables that systemd has read for this supervisor. Empty if the installed unit has not started it.
-pub fn env_files_of_this_process(source: &ConfigSource, env: &Env) -> Vec<PathBuf> {
+pub fn env_files_of_this_process(source: &ConfigSource, env: &Env) -> EnvFiles {
     if env.get("NOTIFY_SOCKET").is_none() {
-        return Vec::new();
+        return EnvFiles::default();
     }
-    match supervisor_unit() {
-        Some(unit) if unit.runs(source) || is_in_supervisor_unit(std::process::id()) => unit.env_files(),
-        None if names_only(source, Path::new(CONFIG_PATH)) => vec![ENV_FILE_PATH.into()],
-        _ => Vec::new(),
+    let unit = unit(SUPERVISOR_UNIT);
+    if unit.runs(source) || is_in_supervisor_unit(std::process::id()) {
+        unit.environment().1.into_applied()
+    } else {
+        EnvFiles::default()
     }
 }
 
@@ -177,7 +238,9 @@ pub const GENERATED_DROP_IN: &str = "/run/systemd/generator/wukongim.target.d/50
 /// Whether the units are based on an older configuration than the one on disk. `systemctl daemon-reload` updates them.
 /// systemd itself notices this only while the target is loaded. False if this user cannot read the configuration.
 pub fn are_units_stale() -> bool {
-    is_older_than(Path::new(GENERATED_DROP_IN), &[Path::new(CONFIG_PATH), Path::new(ENV_FILE_PATH)])
+    let (_, env_files) = unit(CLUSTER_UNIT).environment();
+    let sources: Vec<&Path> = env_files.paths().chain([Path::new(CONFIG_PATH)]).collect();
+    is_older_than(Path::new(GENERATED_DROP_IN), &sources)
 }
 
 fn is_older_than(generated: &Path, sources: &[&Path]) -> bool {
@@ -204,7 +267,7 @@ pub fn clear_units_marker(base: &Path) {
     }
 }
 
-/// The configuration as the packaged units read it.
+/// The configuration as the unit that opens the data reads it.
 ///
 /// # Errors
 /// It is invalid, or this user cannot read it or its variables.
@@ -213,34 +276,11 @@ pub fn load_config() -> Result<wk_config::Config, ConfigError> {
 }
 
 pub(crate) fn load() -> Result<Loaded, ConfigError> {
-    let env_files = EnvFiles::unapplied(vec![ENV_FILE_PATH.into()]);
-    let source = ConfigSource { file: Some(CONFIG_PATH.into()), env_files, ..ConfigSource::default() };
-    let loaded = source.load(&Env::default().with_working_dir("/"), &[])?;
-    for problem in &loaded.env_file_problems {
-        if let EnvFileProblem::Unreadable { path, error, .. } = problem {
-            let allowed = format!("the file cannot be read: {error}");
-            let source = Source::File(path.display().to_string());
-            let problem = Problem { component: "config", key: String::new(), value: String::new(), allowed, source };
-            return Err(ConfigError { problems: vec![problem] });
-        }
-    }
-    Ok(loaded)
-}
-
-/// Parses lines `Key=value` with their sections. A line that ends in `\` continues in the next one.
-fn parse_assignments(text: &str, file: &Path) -> Vec<Assignment> {
-    let mut section = String::new();
-    let mut found = Vec::new();
-    for line in text.replace("\\\n", " ").lines().map(str::trim).filter(|l| !l.starts_with(['#', ';'])) {
-        if let Some(name) = line.strip_prefix('[') {
-            section = name.trim_end_matches(']').to_owned();
-        } else if let Some((key, value)) = line.split_once('=') {
-            let key = key.trim().to_owned();
-            let value = value.trim().to_owned();
-            found.push(Assignment { file: file.to_path_buf(), section: section.clone(), key, value });
-        }
-    }
-    found
+    let name = match UnitStates::query().effective_mode() {
+        SystemdMode::Supervised => SUPERVISOR_UNIT,
+        SystemdMode::UnitPerDaemon => CLUSTER_UNIT,
+    };
+    unit(name).load()
 }
 
 #[cfg(test)]
@@ -275,6 +315,30 @@ mod tests {
         assert_eq!(unit.config_path(), Some("/etc/x.yaml".into()));
         assert_eq!(unit.path, usr_dir.join("x.service"));
         assert_eq!(Unit::find(&[&etc_dir], "x.service"), None, "drop-ins without a unit file are ignored");
+    }
+
+    #[test]
+    fn configuration_has_the_variables_of_all_drop_ins() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path();
+        let root = dir.display();
+        write(dir.join("a b.yaml"), "rootDir: /file\n");
+        write(
+            dir.join("wk-x.service"),
+            &format!("[Service]\nExecStart=/x --config '{root}/a b.yaml'\nEnvironmentFile=-{root}/missing\n"),
+        );
+        write(dir.join("wk-x.service.d/10.conf"), "[Service]\nEnvironment=WK_ROOTDIR=/early WK_DATADIR=/early\n");
+        write(dir.join("service.d/20.conf"), "[Service]\nEnvironment=WK_MODE='release' \"WK_ROOTDIR=%S/my chat\"\n");
+        write(
+            dir.join("wk-.service.d/30.conf"),
+            &format!("[Service]\nEnvironmentFile={root}/more files/*.env\nUnsetEnvironment=WK_CONNIDLETIME\n"),
+        );
+        write(dir.join("more files/1.env"), "WK_DATADIR=/late\nWK_CONNIDLETIME=77s\n");
+        let config = Unit::find(&[dir], "wk-x.service").unwrap().load().unwrap().values.config;
+        assert_eq!(config.root_path(), Path::new("/var/lib/my chat"));
+        assert_eq!(config.data_path(), Path::new("/late"));
+        assert_eq!(config.to_map()["mode"], "release");
+        assert_eq!(config.conn_idle_time, wk_config::Config::default().conn_idle_time);
     }
 
     #[test]

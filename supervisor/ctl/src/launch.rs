@@ -3,9 +3,10 @@
 mod detached;
 mod selection;
 
+use std::fs;
 use std::io::{self, Write as _};
 use std::os::unix::fs::FileTypeExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Instant;
 
@@ -15,6 +16,7 @@ use wk_types::Exit;
 
 use crate::cli::{Command, OpOptions, OutputFormat};
 use crate::client::{self, Client, RESPONSE_TIMEOUT};
+use crate::config_file::{ConfigFile, Place};
 use crate::config_loading::ConfigSource;
 use crate::discovery::{self, NodeSelector, NodeState, describe_daemons};
 use crate::failure::Failure;
@@ -39,6 +41,11 @@ pub(crate) async fn start_with_options(
              second node its own --runtime"
         );
         return Err(Failure::new(Exit::Usage, text));
+    }
+    let is_named = source.file.is_some();
+    let source = source.for_start(node.env)?;
+    if !is_named && let Some(file) = &source.file {
+        json::print_progress(output, &format!("using the configuration file {}", file.display()));
     }
     ensure_readable_twice(source.file.as_deref())?;
     // The options replace a damaged record.
@@ -76,7 +83,7 @@ pub(crate) async fn start_with_options(
     }
 }
 
-/// Starts the installed unit, or repeats the start of a node that has no supervisor.
+/// Starts the installed unit or the file in the working folder, or repeats the start of a node that has no supervisor.
 pub(crate) async fn start_without_options(
     command: &Command,
     node: NodeSelector<'_>,
@@ -98,6 +105,9 @@ pub(crate) async fn start_without_options(
     } else {
         starts.iter().find(|start| node.selects(&start.runtime_dir)).cloned()
     };
+    if !is_adoption && new_file(last.as_ref(), node)?.is_some() {
+        return start_with_options(ConfigSource::new(None, None, node.runtime), node, op_options, output).await;
+    }
     let selection = match (last, state) {
         (Some(last), _) => {
             for note in selection::describe_other_nodes(&starts, &last.data_dir) {
@@ -118,6 +128,45 @@ pub(crate) async fn start_without_options(
         (None, _) => return Err(selection::unknown_last_start("none is recorded for this --runtime or --node")),
     };
     launch(&selection, node, op_options, output).await
+}
+
+/// The file with which a start without options begins anew. `None`: it repeats `last`, or has no file.
+pub(crate) fn new_file(last: Option<&StartRecord>, node: NodeSelector<'_>) -> Result<Option<PathBuf>, Failure> {
+    let last_file = last.and_then(|last| last.paths.file.as_deref());
+    let found = match ConfigFile::find(&ConfigSource::new(None, None, node.runtime), node.env) {
+        Ok(Some(found)) if matches!(found.place, Place::Named | Place::WorkingDir) => found,
+        Err(err) if last_file.is_none() => return Err(err.into()),
+        // A file that is refused does not matter to a node that has its own.
+        _ => return Ok(None),
+    };
+    let Some(last_file) = last_file.filter(|file| file.is_file()) else { return Ok(Some(found.path)) };
+    if fs::canonicalize(last_file).ok() == fs::canonicalize(&found.path).ok() {
+        return Ok(None);
+    }
+    if found.place == Place::Named {
+        return Ok(Some(found.path));
+    }
+    let text = format!(
+        "this folder has {}, but the last start has read {}: choose one with --config",
+        found.path.display(),
+        last_file.display()
+    );
+    Err(Failure::new(Exit::BadConfig, text))
+}
+
+/// Refuses to start daemons under a supervisor that has no file, if a new supervisor would have one.
+pub(crate) fn ensure_no_unread_file(dir: &Path, node: NodeSelector<'_>) -> Result<(), Failure> {
+    if SavedConfig::read(dir).is_some_and(|saved| !saved.origin.has_file())
+        && let Ok(Some(file)) = new_file(None, node)
+    {
+        let text = format!(
+            "a supervisor already runs this node, and does not read {}\n  use that file: wkctl stop --supervisor, then \
+             repeat this command\n  go on without it: run this command in another folder",
+            file.display()
+        );
+        return Err(Failure::new(Exit::Temporary, text));
+    }
+    Ok(())
 }
 
 /// Refuses if daemons run that a new supervisor of this user could not adopt.

@@ -8,6 +8,7 @@
 //! The supervisor uses this crate, and never the other way round. The program `wkctl` is built with the supervisor, so
 //! that both are installed together.
 
+pub mod config_file;
 pub mod config_loading;
 pub mod crash_report;
 pub mod daemon_sockets;

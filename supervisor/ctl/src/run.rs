@@ -217,6 +217,7 @@ async fn run_with_supervisor(
     let need = need_of(&command);
     let mut notes = Vec::new();
     if need == Need::Start {
+        launch::ensure_no_unread_file(dir, node)?;
         notes.extend(launch::other_nodes_than_running(dir, node));
     }
     if matches!(need, Need::Start | Need::Processes | Need::Logs) {

@@ -114,6 +114,11 @@ impl ConfigOrigin {
         self.paths == other.paths
     }
 
+    pub(crate) fn has_file(&self) -> bool {
+        let [file, _, _] = &self.paths;
+        file.is_some()
+    }
+
     pub(crate) fn has_variable(&self, name: &str, value: &str) -> bool {
         self.vars.contains(&(name.to_owned(), fnv1a64(value.as_bytes())))
     }

@@ -9,7 +9,7 @@ use wk_types::Exit;
 
 use crate::cli::{OpOptions, OutputFormat};
 use crate::client::{self, Client};
-use crate::failure::{Failure, OLD_SUPERVISOR_MESSAGE};
+use crate::failure::Failure;
 use crate::json;
 use crate::ops::{self, Operation};
 use crate::report::{plain_table, table_to_string};
@@ -24,11 +24,6 @@ const UNLOADED_CHANGES_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) async fn show(mut client: Client, key: Option<&str>, output: OutputFormat) -> Result<Exit, Failure> {
     let mut reply = client.settings(pb::SettingsRequest { with_pending: true }).await?.into_inner();
-    // UNTIL 0.8: a supervisor of 0.6 ignores `with_pending`. It also lacks this call.
-    let probe = client.locate(pb::LocateRequest::default()).await;
-    if probe.is_err_and(|status| status.code() != tonic::Code::InvalidArgument) {
-        reply.warnings.push(format!("pending changes are not shown: {OLD_SUPERVISOR_MESSAGE}"));
-    }
     if let Some(wanted) = key {
         let keys = reply.settings.iter().map(|setting| &setting.key).chain(reply.pending.iter().map(|new| &new.key));
         if !keys.clone().any(|key| is_selected(key, wanted)) {

@@ -10,7 +10,7 @@ use wk_ctl::installation::UNIT_DIRS;
 use wk_ctl::paint::Paint;
 use wk_ctl::{GraphFormat, graph, report};
 use wk_os::error::error_chain;
-use wk_supervisor::config::ConfigSource;
+use wk_supervisor::config::{ConfigSource, LoadError};
 use wk_supervisor::service::{self, Options};
 use wk_supervisor::systemd::generate::{self, GenerateError};
 use wk_supervisor::takeover::drain;
@@ -47,7 +47,7 @@ struct Cli {
 enum Command {
     /// Writes a safe first configuration, and prints the next commands
     ///
-    /// The file has new secrets, token checks and the recommended keys, and others cannot read it. Refuses a node that
+    /// The file has new secrets and the recommended keys, and others cannot read it. Refuses a node that
     /// runs or has data, and replaces only an empty file or the unchanged one of the package.
     Init(init::Options),
     /// Starts the node and stays in the foreground
@@ -62,8 +62,8 @@ enum Command {
         /// Treat unknown configuration keys as errors
         #[arg(long)]
         strict: bool,
-        /// Treat as errors: a placeholder as a secret, a demo that other machines can reach, retention below an hour
-        #[arg(long)]
+        /// Has no effect: every check refuses settings that are unsafe in production
+        #[arg(long, hide = true)]
         production: bool,
         /// The node runs as wukongim.target, so the ports of those units are its own
         #[arg(long, hide = true)]
@@ -110,6 +110,7 @@ enum Command {
     /// can
     #[command(hide = true)]
     ReexecTrial {
+        /// Ignored, because the state has these paths. UNTIL 0.9: a supervisor of 0.7 passes them
         #[command(flatten)]
         source: ConfigSource,
     },
@@ -149,27 +150,22 @@ fn main() -> ExitCode {
             return (if message.use_stderr() { Exit::Usage } else { Exit::Success }).into();
         }
     };
+    let found = |source: ConfigSource| source.with_found_file(&env).map_err(|err| LoadError::from(err).into());
     let result = match command {
         Command::Init(options) => return run_init(&options, &env).into(),
         Command::Run(options) => service::run(options, &env),
-        Command::Check { source, strict, production, units } => {
-            let source = ConfigSource { strict, production, ..source };
-            let (mut findings, config) = check::run(&source, &env, &UNIT_DIRS.map(Path::new));
-            if units {
-                findings.retain(|finding| !check::is_port_of_units(finding));
-            }
-            let (text, code) = check::render_report(&findings);
-            let tree = config.map(|config| {
-                graph::draw(&service::graph_for_config(&config), GraphFormat::Tree, false, Paint { enabled: false })
-            });
-            print_line(&format!("{}{}", tree.map_or_else(String::new, |tree| format!("{tree}\n\n")), text.trim_end()));
-            Ok(code)
+        Command::Check { source, strict, units, .. } => {
+            found(source).map(|source| run_check(&ConfigSource { strict, ..source }, units, &env))
         }
-        Command::Graph { source, format } => {
-            service::graph(&source, &env).map(|g| print_line(&graph::draw(&g, format, false, Paint { enabled: false })))
+        Command::Graph { source, format } => found(source)
+            .and_then(|source| service::graph(&source, &env))
+            .map(|g| print_line(&graph::draw(&g, format, false, Paint { enabled: false }))),
+        Command::Plan { source } => found(source)
+            .and_then(|source| service::plan(&source, &env))
+            .map(|plan| print_line(&report::plan_table(&plan))),
+        Command::Folders { source } => {
+            found(source).and_then(|source| service::dirs(&source, &env)).map(|dirs| print_line(&dirs))
         }
-        Command::Plan { source } => service::plan(&source, &env).map(|plan| print_line(&report::plan_table(&plan))),
-        Command::Folders { source } => service::dirs(&source, &env).map(|dirs| print_line(&dirs)),
         Command::Man { dir } => service::write_man(Cli::command(), &dir),
         Command::Completion { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "wksupervisor", &mut io::stdout());
@@ -178,9 +174,11 @@ fn main() -> ExitCode {
         Command::Generator { dirs } => {
             return generator_exit_code(generate::run(dirs.first().map_or(Path::new(""), PathBuf::as_path)));
         }
-        Command::ReexecTrial { source } => service::reexec_trial(&source, &env),
+        Command::ReexecTrial { .. } => service::reexec_trial(&env),
         Command::Drain(options) => drain::run(options),
-        Command::Reap { source } => reap::run(&source, &env).map(|reaped| report_reaped(&reaped)),
+        Command::Reap { source } => {
+            found(source).and_then(|source| reap::run(&source, &env)).map(|reaped| report_reaped(&reaped))
+        }
     };
     match result {
         Ok(exit) => exit.into(),
@@ -190,6 +188,24 @@ fn main() -> ExitCode {
             error.exit().into()
         }
     }
+}
+
+/// `units`: the daemons run as systemd units.
+fn run_check(source: &ConfigSource, units: bool, env: &Env) -> Exit {
+    let (mut findings, config) = check::run(source, env, &UNIT_DIRS.map(Path::new));
+    if units {
+        findings.retain(|finding| !check::is_port_of_units(finding));
+    }
+    let (text, code) = check::render_report(&findings);
+    if let Some(config) = config {
+        let graph = service::graph_for_config(&config);
+        print_line(&format!("{}\n", graph::draw(&graph, GraphFormat::Tree, false, Paint { enabled: false })));
+    }
+    if let Some(file) = &source.file {
+        print_line(&format!("configuration file {}", file.display()));
+    }
+    print_line(text.trim_end());
+    code
 }
 
 fn run_init(options: &init::Options, env: &Env) -> Exit {

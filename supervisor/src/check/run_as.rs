@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use nix::unistd::{Gid, Group, User};
 use rustix::fs::Access;
 use wk_config::Env;
+use wk_ctl::config_loading::EnvFiles;
 use wk_ctl::installation::Unit;
 use wk_os::memory;
 
@@ -55,7 +56,7 @@ impl Account {
             .ok()
             .and_then(|n| nix::unistd::getgrouplist(&n, primary).ok())
             .unwrap_or_default();
-        let supplementary = unit.values("SupplementaryGroups").into_iter().filter_map(group_id);
+        let supplementary = unit.values("SupplementaryGroups").into_iter().filter_map(|name| group_id(&name));
         let gids = std::iter::once(primary).chain(member_of).chain(supplementary).map(Gid::as_raw).collect();
         Ok(Self { uid: user.uid.as_raw(), gids, name: name.to_owned() })
     }
@@ -121,25 +122,18 @@ impl RunAs {
         (Self { account, unit }, user_error)
     }
 
-    /// Environment variables that the supervisor will have, without those in the files of its unit.
-    pub(super) fn env(&self, caller_env: &Env) -> Env {
-        let Some(unit) = &self.unit else { return caller_env.clone() };
-        let home = User::from_uid(self.account.uid.into())
-            .ok()
-            .flatten()
-            .map(|u| ("HOME".to_owned(), u.dir.display().to_string()));
-        let bin = unit
-            .values("ExecStart")
-            .first()
-            .and_then(|program| Path::new(program.trim_start_matches(['-', '@', ':', '+', '!'])).parent());
-        let bin = bin.map(|dir| ("WK_BIN_DIR".to_owned(), dir.display().to_string()));
-        // Source: WorkingDirectory= in systemd.exec(5). `~` is the home folder of the user; a missing folder may be
-        // marked with `-`.
-        let working_dir = match unit.value("WorkingDirectory").map_or("/", |dir| dir.trim_start_matches('-')) {
-            "~" => home.as_ref().map_or("/", |(_, home)| home.as_str()).to_owned(),
-            dir => dir.to_owned(),
-        };
-        Env::from_pairs(home.into_iter().chain(bin).chain(unit.inline_variables())).with_working_dir(working_dir)
+    /// Environment that the supervisor will have, and the files of variables of its unit.
+    pub(super) fn environment(&self, caller_env: &Env) -> (Env, EnvFiles) {
+        let Some(unit) = &self.unit else { return (caller_env.clone(), EnvFiles::default()) };
+        let (mut env, env_files) = unit.environment();
+        // The daemons are beside the program of the unit, which may not be this one.
+        if env.get("WK_BIN_DIR").is_none()
+            && let Some(program) = unit.values("ExecStart").first()
+            && let Some(dir) = Path::new(program.trim_start_matches(['-', '@', ':', '+', '!'])).parent()
+        {
+            env.set("WK_BIN_DIR", &dir.to_string_lossy());
+        }
+        (env, env_files)
     }
 
     /// Folders that systemd creates for the user before the program starts.
@@ -220,7 +214,7 @@ impl RunAs {
     /// Controllers that the unit delegates. `None`: it delegates nothing.
     pub(super) fn delegated_controllers(&self) -> Option<Vec<String>> {
         let words = self.unit.as_ref()?.values("Delegate");
-        match words.as_slice() {
+        match words.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
             [] | ["no" | "false" | "off" | "0"] => None,
             ["yes" | "true" | "on" | "1"] => Some(["memory", "pids", "cpu", "io"].map(str::to_owned).to_vec()),
             list => Some(list.iter().map(|w| (*w).to_owned()).collect()),
@@ -234,7 +228,7 @@ impl RunAs {
             .ok()
             .and_then(|t| t.trim().parse().ok())
             .unwrap_or(1024u16);
-        let ambient = unit.values("AmbientCapabilities").contains(&"CAP_NET_BIND_SERVICE");
+        let ambient = unit.values("AmbientCapabilities").iter().any(|name| name == "CAP_NET_BIND_SERVICE");
         port == 0
             || port >= first_unprivileged
             || ambient
@@ -364,7 +358,7 @@ pub(super) mod tests {
         let file = dir.path().join("w.yaml");
         fs::write(&file, "").unwrap();
         let unit = unit(&format!(
-            "ExecStart=/opt/im/wksupervisor run --config {}\nEnvironment=WK_MODE=release\n",
+            "ExecStart=/opt/im/wksupervisor run --config {}\nEnvironment=WK_MODE=\"release\"\n",
             file.display()
         ));
         let uses_unit = |config_source: ConfigSource| RunAs::resolve(&config_source, Some(&unit)).0.unit.is_some();
@@ -373,9 +367,9 @@ pub(super) mod tests {
         assert!(!uses_unit(ConfigSource { data: Some(dir.path().into()), ..config_source.clone() }));
         assert!(!uses_unit(ConfigSource::default()));
         assert!(!uses_unit(ConfigSource { file: Some(dir.path().join("other.yaml")), ..ConfigSource::default() }));
-        let env = RunAs::resolve(&config_source, Some(&unit))
+        let (env, _) = RunAs::resolve(&config_source, Some(&unit))
             .0
-            .env(&Env::from_pairs([("WK_MODE", "debug"), ("WK_BIN_DIR", "/ours")]));
+            .environment(&Env::from_pairs([("WK_MODE", "debug"), ("WK_BIN_DIR", "/ours")]));
         assert_eq!(
             (env.get("WK_MODE"), env.get("WK_BIN_DIR"), env.get("HOME")),
             (Some("release"), Some("/opt/im"), Some("/root"))

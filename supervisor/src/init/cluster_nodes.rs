@@ -58,7 +58,7 @@ pub(super) fn file_name(node: &PeerNode) -> String {
 }
 
 /// `None`: the host is a name.
-pub(super) fn ip_of(addr: &HostPort) -> Option<IpAddr> {
+fn ip_of(addr: &HostPort) -> Option<IpAddr> {
     addr.host.trim_matches(['[', ']']).parse().ok()
 }
 

@@ -53,7 +53,7 @@ pub enum InitError {
         .0.display()
     )]
     HasData(PathBuf),
-    /// The file of `--from`, or a variable of the node, is invalid.
+    /// The file to write is refused, or the file of `--from` or a variable of the node is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
     #[error("there is no group {0}, which the unit of the package needs: create it with systemd-sysusers")]

@@ -6,7 +6,8 @@ use std::{fs, io};
 
 use nix::unistd::Group;
 use wk_config::{ConfigError, Env, Inputs, LoadedConfig};
-use wk_ctl::config_loading::{ConfigSource, EnvFiles};
+use wk_ctl::config_file::ConfigFile;
+use wk_ctl::config_loading::ConfigSource;
 use wk_ctl::installation::{SUPERVISOR_UNIT, Unit, is_container};
 
 use super::InitError;
@@ -38,27 +39,21 @@ pub(super) struct Installation {
 
 impl Installation {
     /// `file`: the value of `--config`.
-    pub(super) fn find(file: Option<&Path>, env: &Env, unit_dirs: &[&Path]) -> Self {
+    pub(super) fn find(file: Option<&Path>, env: &Env, unit_dirs: &[&Path]) -> Result<Self, ConfigError> {
         let unit = Unit::find(unit_dirs, SUPERVISOR_UNIT);
-        let default_file = match unit.as_ref().and_then(Unit::config_path) {
-            Some(path) => path,
-            None if is_container(env) => Path::new(env.get("HOME").unwrap_or("/root")).join("wukongim/wk.yaml"),
-            None => PathBuf::from("wukongim.yaml"),
-        };
-        let source = ConfigSource::new(Some(file.unwrap_or(&default_file)), None, None);
-        let file = source.file.clone().unwrap_or_default();
-        match unit {
-            Some(unit) if unit.runs(&source) => {
-                let mut env = Env::from_pairs(unit.inline_variables()).with_working_dir("/");
+        let file = ConfigFile::locate(&ConfigSource::new(file, None, None), env, unit.as_ref())?.path;
+        Ok(match unit {
+            Some(unit) if unit.runs(&ConfigSource::new(Some(&file), None, None)) => {
+                let (mut env, mut env_files) = unit.environment();
                 // `check` reports the problems of these files.
-                EnvFiles::unapplied(unit.env_files()).apply_changes(&mut env);
+                env_files.apply_changes(&mut env);
                 Self { kind: Kind::Package, file, group: unit.value("Group").map(str::to_owned), env }
             }
             _ => {
                 let kind = if is_container(env) { Kind::Container } else { Kind::Standalone };
                 Self { kind, file, group: None, env: env.clone() }
             }
-        }
+        })
     }
 
     /// Loads the text of a file as the node would.

@@ -72,7 +72,7 @@ fn start_commands(installation: &Installation, config: &Config, program: &Path) 
              With other tools, publish the ports 5001, 5300 and 5400 only on 127.0.0.1.\n"
         )
     } else {
-        let check = format!("{} check --strict --production --config {file}", quote(program));
+        let check = format!("{} check --strict --config {file}", quote(program));
         format!("\nCheck the machine and start the node{user}:\n  {check}\n  {start}\n")
     };
     if is_cluster {

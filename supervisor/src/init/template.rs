@@ -3,7 +3,7 @@
 use wk_config::{PeerNode, PoolSize};
 
 use super::InitError;
-use super::cluster_nodes::{ClusterNodes, ip_of};
+use super::cluster_nodes::ClusterNodes;
 use super::installation::Kind;
 use crate::limits::SLOTS_MAX;
 
@@ -72,13 +72,13 @@ pub(super) fn adapt_pools(text: &str, cores: usize) -> String {
 /// The section `cluster` of one node.
 pub(super) fn cluster(secrets: &Secrets, nodes: &ClusterNodes, own: &PeerNode) -> String {
     // The address that the others use may be a name, or belong to a router, so the node listens on all addresses.
-    let listen_ip = if ip_of(&own.addr).is_some_and(|ip| ip.is_ipv6()) { "[::]" } else { "0.0.0.0" };
+    // For this key, that includes those of IPv6.
     let entries: Vec<String> = nodes.all().iter().map(|node| format!("\"{}@{}\"", node.id, node.addr)).collect();
     let mut text = format!(
         "
 cluster:                          # keep all settings equal on all nodes, except addresses and nodeId
   nodeId: {id}
-  addr: tcp://{listen_ip}:{port}       # only the other nodes should reach this port
+  addr: tcp://0.0.0.0:{port}       # only the other nodes should reach this port
   initNodes: [{entries}]
   token: {token}
   replaceAfter: 10m               # other nodes get the replicas of a node that is down for this time

@@ -96,15 +96,25 @@ fn file_is_private_has_new_secrets_and_causes_no_warning() {
     for name in ["a.yaml", "new folder/b.yaml"] {
         let output = machine.init_file(name).unwrap();
         assert_eq!(machine.mode(name), 0o600);
-        let LoadedConfig { config, warnings, ignored_values, .. } = load(&machine.read(name));
+        let LoadedConfig { config, warnings, .. } = load(&machine.read(name));
         assert_eq!(warnings, [""; 0]);
-        assert_eq!(ignored_values, []);
         assert!(!config.demo.on);
         for secret in [config.manager_token.expose(), config.clients.secret[0].expose()] {
             assert!(!output.contains(secret), "{output}");
             assert!(secrets.insert(secret.to_owned()));
         }
     }
+}
+
+#[test]
+fn file_is_in_the_working_folder_and_relies_on_the_default_token_checks() {
+    let machine = Machine::bare();
+    machine.init(Options::default()).unwrap();
+    let LoadedConfig { config, sources, .. } = load(&machine.read("wukongim.yaml"));
+    assert_eq!(config.to_map()["mode"], "release");
+    assert!(config.token_auth_on);
+    assert!(!sources.contains_key("tokenauthon"));
+    assert!(matches!(machine.init_file("wukongim.toml"), Err(InitError::Config(_))));
 }
 
 #[test]
@@ -172,7 +182,7 @@ fn empty_file_behind_a_link_is_replaced() {
     symlink("real.yaml", machine.path("link.yaml")).unwrap();
     machine.init_file("link.yaml").unwrap();
     assert!(machine.path("link.yaml").is_symlink());
-    assert!(load(&machine.read("real.yaml")).config.token_auth_on);
+    assert!(!load(&machine.read("real.yaml")).config.manager_token.expose().is_empty());
     assert_eq!(machine.mode("real.yaml"), 0o600);
 }
 

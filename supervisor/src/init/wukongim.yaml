@@ -1,13 +1,10 @@
 # Written by `wksupervisor init`. This file contains secrets: keep a copy in a safe place.
 # docs/operate/production.md explains these keys under "Recommended keys". docs/reference/configuration.md has all keys.
 
-mode: release                     # logs less, and hides the description of the API
+mode: release                     # logs less, and has neither the demo nor the description of the API
 
 # Your backend sends this secret in the header `token`.
 managerToken: {manager_token}
-tokenAuthOn: true                 # clients need a token to log in
-customerService:
-  visitorsOn: false               # also those whose names end with ___vstr
 
 addr: tcp://0.0.0.0:5100          # clients, TCP
 wsAddr: ws://0.0.0.0:5200         # clients, WebSocket

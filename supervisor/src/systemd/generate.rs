@@ -13,7 +13,7 @@ use std::process::{Command, Stdio};
 use wk_config::{Config, ConfigError};
 use wk_types::{Daemon, InstanceName, Pool};
 
-use wk_ctl::installation::{CONFIG_PATH, SUPERVISOR_UNIT, TARGET_UNIT};
+use wk_ctl::installation::{self, CLUSTER_UNIT, CONFIG_PATH, SUPERVISOR_UNIT, TARGET_UNIT};
 use wk_ctl::names::unit_name;
 
 /// Settings for the supervisor's unit that older versions of systemd do not know.
@@ -22,6 +22,14 @@ const NEWER_SYSTEMD_SETTINGS: &str = include_str!("../../../systemd/wukongim-254
 const NEWER_VERSION: u32 = 254;
 /// File name of the drop-ins. It sorts before `override.conf` of `systemctl edit`, so the administrator's settings win.
 const DROP_IN_NAME: &str = "50-configuration.conf";
+/// Units that get a drop-in, each with the service whose variables decide its content.
+const SERVICES: [(&str, &str); 5] = [
+    (SUPERVISOR_UNIT, SUPERVISOR_UNIT),
+    (TARGET_UNIT, CLUSTER_UNIT),
+    (CLUSTER_UNIT, CLUSTER_UNIT),
+    ("wk-gateway.socket", "wk-gateway.service"),
+    ("wk-api.socket", "wk-api.service"),
+];
 
 /// Path of a file, relative to the output folder that systemd passes, and its content.
 type DropIn = (String, String);
@@ -58,8 +66,7 @@ pub fn drop_ins(config: &Config) -> Vec<DropIn> {
     let dirs = [config.data_path(), config.raft_path()];
     let mounts: String =
         dirs.iter().filter_map(|dir| Some(format!("RequiresMountsFor={}\n", quote_path(dir)?))).collect();
-    let cluster = unit_name(InstanceName { daemon: Daemon::Cluster, slot: 0 });
-    files.extend([SUPERVISOR_UNIT, &cluster].map(|unit| drop_in(unit, mounts.clone())));
+    files.extend([SUPERVISOR_UNIT, CLUSTER_UNIT].map(|unit| drop_in(unit, mounts.clone())));
     for (socket, addresses) in sockets {
         let lines: String = addresses.iter().flatten().map(|addr| format!("ListenStream={addr}\n")).collect();
         files.push(drop_in(socket, format!("\n[Socket]\nListenStream=\n{lines}")));
@@ -103,15 +110,22 @@ pub enum GenerateError {
 /// # Errors
 /// [`GenerateError`]. All other files are written.
 pub fn run(dir: &Path) -> Result<(), GenerateError> {
-    let newer = version_drop_in(systemd_version());
-    let config = wk_ctl::installation::load_config();
-    let files = newer.into_iter().chain(config.iter().flat_map(drop_ins));
+    let mut files: Vec<DropIn> = version_drop_in(systemd_version()).into_iter().collect();
+    let mut result = Ok(());
+    for (unit, service) in SERVICES {
+        match installation::unit(service).load() {
+            Ok(loaded) => {
+                files.extend(drop_ins(&loaded.values.config).into_iter().filter(|(name, _)| name.starts_with(unit)));
+            }
+            Err(err) => result = Err(err.into()),
+        }
+    }
     for (name, text) in files {
         let path = dir.join(&name);
         let written = path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(&path, text));
         written.map_err(|source| GenerateError::Write { path: path.display().to_string(), source })?;
     }
-    config.map(drop).map_err(GenerateError::Config)
+    result
 }
 
 /// Version of systemd. 0: unknown. `systemctl --version` does not contact the manager, which is waiting for this

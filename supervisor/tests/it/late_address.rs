@@ -8,7 +8,7 @@ use nix::sys::signal::Signal;
 
 use crate::harness::{NodeBuilder, edit_config, run_until_exit};
 
-const LATE_CLIENTS_PORT: &str = "tokenAuthOn: true\nclients: {addr: '192.0.2.1:5400'}";
+const LATE_CLIENTS_PORT: &str = "clients: {addr: '192.0.2.1:5400'}";
 const LATE_CLUSTER_PORT: &str = "cluster: {addr: '192.0.2.2:11110', token: 0123456789abcdef}";
 const WAITS: &str = "waits for the address 192.0.2.1 (clients.addr)";
 /// Set in the process that runs inside the namespace.

@@ -17,26 +17,32 @@ const START: &str = "start --config wukongim.yaml";
 const RECORD: &str = ".local/state/wukongim/last-start.json";
 
 /// Home folder of a user, with the files of a node.
-struct Home(NodeBuilder);
+pub(crate) struct Home(NodeBuilder);
 
 impl Home {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(NodeBuilder::new(""))
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.0.path().join(name)
     }
 
-    fn wkctl(&self, args: &str) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_wkctl"));
-        command.arg("--runtime").arg(self.path("r")).args(args.split(' ')).current_dir(self.0.path());
+    pub(crate) fn wkctl(&self, args: &str) -> Command {
+        let mut command = self.command(env!("CARGO_BIN_EXE_wkctl"), args);
+        command.arg("--runtime").arg(self.path("r"));
+        command
+    }
+
+    pub(crate) fn command(&self, program: &str, args: &str) -> Command {
+        let mut command = Command::new(program);
+        command.args(args.split(' ')).current_dir(self.0.path()).kill_on_drop(true);
         command.env_clear().env("HOME", self.0.path());
         command.env("WK_BIN_DIR", self.path("bin")).env("WK_FAULTS", self.path(FAULTS_DIR));
         command
     }
 
-    async fn run(&self, args: &str, code: i32) -> String {
+    pub(crate) async fn run(&self, args: &str, code: i32) -> String {
         expect_code(&mut self.wkctl(args), code).await
     }
 
@@ -60,7 +66,7 @@ impl Drop for Home {
 }
 
 /// Returns standard output, followed by standard error.
-async fn expect_code(command: &mut Command, code: i32) -> String {
+pub(crate) async fn expect_code(command: &mut Command, code: i32) -> String {
     let output = tokio::time::timeout(WAIT_TIMEOUT, command.output()).await.unwrap().unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert_eq!(output.status.code(), Some(code), "{command:?}\n{text}");
@@ -109,7 +115,7 @@ async fn without_options_refuses_missing_data_and_damaged_record() {
     let home = Home::new();
     home.run(START, 0).await;
     home.run("stop --supervisor", 0).await;
-    home.run("start --node 7", 69).await;
+    assert!(home.run("start --node 7", 64).await.contains("--node differs"));
     fs::remove_dir_all(home.path("data")).unwrap();
     assert!(home.run("start", 78).await.contains("is missing or empty"));
     fs::write(home.path(RECORD), "{").unwrap();

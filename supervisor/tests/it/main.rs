@@ -4,6 +4,7 @@ mod adopt;
 mod chaos;
 mod commands;
 mod completion;
+mod config_file;
 mod control;
 mod crash;
 mod early_stop;

@@ -139,14 +139,14 @@ async fn config_shows_sources_and_pending_changes_but_no_secret() {
     edit_config(&node, "connIdleTime: 90s", "connIdleTime: 80s\ndataDir: /elsewhere");
     let reload = node.wkctl_ok(&["reload"]).await;
     assert!(reload.contains("has no effect: environment WK_MANAGERTOKEN overrides it"), "{reload}");
-    edit_config(&node, "dataDir:", "tokenAuthOn: true\ndataDir:");
+    edit_config(&node, "dataDir:", "tokenAuthOn: false\ndataDir:");
     let text = node.wkctl_ok(&["config", "-o", "json"]).await;
     assert!(!text.contains("hunter2"), "{text}");
     let document: Value = serde_json::from_str(&text).unwrap();
     let row = |list: &str, key: &str| document[list].as_array().unwrap().iter().find(|row| row["key"] == key).unwrap();
     assert_eq!(row("settings", "managerToken")["source"], "environment WK_MANAGERTOKEN");
     assert_eq!(row("settings", "connIdleTime")["source"], "wukongim.yaml:7");
-    assert_eq!(row("settings", "tokenAuthOn")["value"], "false");
+    assert_eq!(row("settings", "tokenAuthOn")["value"], "true");
     assert_eq!(row("settings", "dataDir")["value"], "");
     assert_eq!(row("pending", "connIdleTime")["instances"], json!(["gateway@0"]));
     assert_eq!(row("pending", "dataDir")["needs"], "supervisor");
@@ -161,9 +161,11 @@ async fn check_reads_the_sources_of_the_node() {
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     assert!(node.wkctl_ok(&["check"]).await.contains("\n0 errors"));
     edit_config(&node, "connIdleTime: 90s", "connIdelTime: 90s");
+    assert!(node.wkctl_expect_code(&["check"], 78).await.contains("did you mean connIdleTime?"));
+    edit_config(&node, "connIdelTime: 90s", "colourOfTheSky: blue");
     node.wkctl_ok(&["check"]).await;
-    assert!(node.wkctl_expect_code(&["check", "--strict"], 78).await.contains("connIdelTime"));
-    edit_config(&node, "connIdelTime: 90s", "webhook: {httpAddr: 'htps://ann:hunter2@example.com'}");
+    assert!(node.wkctl_expect_code(&["check", "--strict"], 78).await.contains("colourOfTheSky"));
+    edit_config(&node, "colourOfTheSky: blue", "webhook: {httpAddr: 'htps://ann:hunter2@example.com'}");
     let report = node.wkctl_expect_code(&["check"], 78).await;
     assert!(!report.contains("hunter2"), "{report}");
     std::fs::write(node.dir().join("wukongim.yaml"), "").unwrap();
@@ -183,13 +185,13 @@ async fn start_and_restart_name_the_changes_that_they_do_not_load() {
 }
 
 #[tokio::test]
-async fn client_port_stays_closed_while_a_worker_without_tokens_is_held() {
+async fn held_worker_without_tokens_does_not_stop_a_reload_that_opens_the_client_port() {
     let node = NodeBuilder::new("tokenAuthOn: false").spawn();
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     node.wkctl_ok(&["hold", "worker.user"]).await;
     edit_config(&node, "tokenAuthOn: false", "tokenAuthOn: true");
     edit_config(&node, "tcp://127.0.0.1:0", "tcp://0.0.0.0:0");
-    node.wkctl_expect_code(&["reload", "--apply"], 78).await;
-    node.wkctl_ok(&["unhold", "worker.user"]).await;
-    node.wkctl_ok(&["reload", "--apply", "--dry-run"]).await;
+    node.wkctl_ok(&["reload"]).await;
+    node.wkctl_ok(&["restart", "gateway"]).await;
+    assert_eq!(config_value_of(node.instance("gateway@0").await.pid, "tokenAuthOn"), "true");
 }

@@ -12,17 +12,21 @@ use wk_backup::{FORMAT_VERSION, FileEntry, Manifest, Writer};
 
 use crate::harness::{TestNode, WAIT_TIMEOUT, signal_instance};
 
-/// Restores a small backup, without naming the runtime folder. Returns the exit code and the error message.
-async fn restore(node: &TestNode, option: &str, path: &Path) -> (Option<i32>, String) {
-    let backup = node.dir().join("node.tar");
+pub(crate) fn write_backup(path: &Path) {
     let manifest = Manifest {
         format: FORMAT_VERSION,
         files: vec![FileEntry::new("cluster/data/CURRENT", 1)],
         ..Manifest::default()
     };
-    let mut writer = Writer::new(fs::File::create(&backup).unwrap(), manifest).unwrap();
+    let mut writer = Writer::new(fs::File::create(path).unwrap(), manifest).unwrap();
     writer.write_file(&b"x"[..]).unwrap();
     writer.finish().unwrap();
+}
+
+/// Restores a small backup, without naming the runtime folder. Returns the exit code and the error message.
+async fn restore(node: &TestNode, option: &str, path: &Path) -> (Option<i32>, String) {
+    let backup = node.dir().join("node.tar");
+    write_backup(&backup);
     let mut command = Command::new(env!("CARGO_BIN_EXE_wkctl"));
     let run = command.arg("restore").arg(backup).arg(option).arg(path).stdin(Stdio::null()).output();
     let output = tokio::time::timeout(WAIT_TIMEOUT, run).await.unwrap().unwrap();

@@ -94,7 +94,7 @@ pub(crate) struct SalvageArgs {
     /// New data folder; must be empty or missing
     #[arg(value_name = "NEW_FOLDER", value_hint = clap::ValueHint::DirPath)]
     pub(crate) to: PathBuf,
-    /// Configuration of the damaged node; default: that of the installed package, else the built-in values
+    /// Configuration of the damaged node; default: the file that `wksupervisor init` writes
     #[arg(long, value_name = "FILE", conflicts_with = "data")]
     pub(crate) config: Option<PathBuf>,
     /// Data folder of the damaged node, as for `wksupervisor run`
@@ -109,7 +109,7 @@ pub(crate) struct RestoreArgs {
     pub(crate) file: PathBuf,
     /// Incremental backup, made with `wkctl backup --since`
     pub(crate) increment: Option<PathBuf>,
-    /// Configuration of the node that gets the data; default: that of the installed package, else the built-in values
+    /// Configuration of the node that gets the data; default: the file that `wksupervisor init` writes
     #[arg(long, value_name = "FILE", conflicts_with_all = ["data", "check"])]
     pub(crate) config: Option<PathBuf>,
     /// Folder for data, as for `wksupervisor run`; must be empty
@@ -121,7 +121,7 @@ pub(crate) struct RestoreArgs {
     /// Restore the intact part of a damaged backup, and list what was lost
     #[arg(long, conflicts_with = "check")]
     pub(crate) salvage: bool,
-    /// Let the node start without the security settings of the backup, such as tokenAuthOn and managerToken
+    /// Let the node start without the protections of the backup, such as managerToken
     #[arg(long, conflicts_with = "check")]
     pub(crate) other_settings: bool,
 }

@@ -20,6 +20,9 @@ struct EnvFile {
     /// `None`: unknown, or there was no file.
     version: Option<FileVersion>,
     variables: BTreeMap<String, String>,
+    /// Words of `UnsetEnvironment=`.
+    #[serde(default)]
+    unset: Vec<String>,
 }
 
 /// Shows that a file has changed, without the permission to read it.
@@ -40,20 +43,24 @@ pub enum EnvFileProblem {
 }
 
 impl EnvFiles {
-    /// Files of which nothing is known to be in the environment.
-    pub fn unapplied(paths: Vec<PathBuf>) -> Self {
-        Self(paths.into_iter().map(|path| EnvFile { path, version: None, variables: BTreeMap::new() }).collect())
+    /// Files of which nothing is known to be in the environment. `unset`: the words of `UnsetEnvironment=`.
+    pub(crate) fn unapplied(paths: Vec<PathBuf>, unset: &[String]) -> Self {
+        let file = |path| EnvFile { path, version: None, variables: BTreeMap::new(), unset: unset.to_vec() };
+        Self(paths.into_iter().map(file).collect())
     }
 
-    /// Files that systemd has just put into the environment of this process.
-    pub fn applied(paths: Vec<PathBuf>) -> Self {
-        let mut files = Self::unapplied(paths);
-        for file in &mut files.0 {
+    /// Notes that systemd has just put the files into the environment of this process.
+    pub(crate) fn into_applied(mut self) -> Self {
+        for file in &mut self.0 {
             file.version = FileVersion::of(&file.path);
             // A file that only root can read is no problem for a start.
             file.read();
         }
-        files
+        self
+    }
+
+    pub(crate) fn paths(&self) -> impl Iterator<Item = &Path> {
+        self.0.iter().map(|file| file.path.as_path())
     }
 
     /// Reads the files again, and applies to `env` what has changed in them.
@@ -96,9 +103,15 @@ impl EnvFile {
         self.variables.clear();
         let mut problems = Vec::new();
         for (name, value) in env_syntax::parse(&String::from_utf8_lossy(&bytes)) {
+            if is_unset(&self.unset, &name, &value) {
+                continue;
+            }
             if env_syntax::is_valid_name(&name) {
                 self.variables.insert(name, value);
-            } else if name.replace('\0', "").contains("WK_") {
+            } else if let Some((before, rest)) = name.replace('\0', "").split_once("WK_") {
+                // In a line such as `WK_MANAGERTOKEN: abc=`, the value is a part of the name.
+                let word = rest.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').next().unwrap_or_default();
+                let name = format!("{before}WK_{word}");
                 problems.push(EnvFileProblem::InvalidName { path: self.path.clone(), name });
             }
         }
@@ -140,6 +153,11 @@ impl fmt::Display for EnvFileProblem {
     }
 }
 
+/// Whether these words of `UnsetEnvironment=` remove a variable. Each is a name, or a whole assignment.
+pub(crate) fn is_unset(words: &[String], name: &str, value: &str) -> bool {
+    words.iter().any(|word| word == name || word.split_once('=') == Some((name, value)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -150,7 +168,7 @@ mod tests {
         let path = dir.path().join("variables");
         fs::write(&path, "WK_A=same\nWK_B=old\nWK_C=removed\n").unwrap();
         let mut env = Env::from_pairs([("WK_A", "wrapper"), ("WK_B", "old"), ("WK_C", "removed"), ("WK_UNIT", "1")]);
-        let mut files = EnvFiles::applied(vec![path.clone()]);
+        let mut files = EnvFiles::unapplied(vec![path.clone()], &[]).into_applied();
         fs::write(&path, "WK_A=same\nWK_B=new\nWK_D=added\nexport WK_E=1\n").unwrap();
         let problems = files.apply_changes(&mut env);
         let expected = [("WK_A", "wrapper"), ("WK_B", "new"), ("WK_D", "added"), ("WK_UNIT", "1")];
@@ -165,13 +183,13 @@ mod tests {
         let path = dir.path().join("variables");
         fs::write(&path, "WK_A=1\n").unwrap();
         let mut env = Env::from_pairs([("WK_A", "1")]);
-        let mut files = EnvFiles::applied(vec![path.clone()]);
+        let mut files = EnvFiles::unapplied(vec![path.clone()], &[]).into_applied();
         // Not even root can read a folder.
         fs::remove_file(&path).unwrap();
         fs::create_dir(&path).unwrap();
         assert!(files.apply_changes(&mut env)[0].may_hide_a_setting());
         assert_eq!(env.get("WK_A"), Some("1"));
-        let unchanged = EnvFiles::applied(vec![path.clone()]).apply_changes(&mut env);
+        let unchanged = EnvFiles::unapplied(vec![path.clone()], &[]).into_applied().apply_changes(&mut env);
         assert!(!unchanged[0].may_hide_a_setting());
         fs::remove_dir(&path).unwrap();
         assert_eq!(files.apply_changes(&mut env), []);

@@ -112,7 +112,10 @@ fn describe_other_node(node: &RunningNode) -> String {
 }
 
 pub(crate) fn owner_name(dir: &Path) -> String {
-    let uid = evidence::owner(dir);
+    user_name(evidence::owner(dir))
+}
+
+pub(crate) fn user_name(uid: u32) -> String {
     User::from_uid(uid.into()).ok().flatten().map_or_else(|| uid.to_string(), |user| user.name)
 }
 

@@ -50,7 +50,10 @@ impl Selection {
             let text = format!("the last start cannot be repeated: {reason}\nIt was: {command}");
             Failure::new(Exit::BadConfig, format!("{text}\nDo you want another node, or other settings? {ADVICE}"))
         };
-        let mut selection = Self::load(&last.paths, &last.env(env)).map_err(|failure| refuse(&failure.message))?;
+        let env = last.env(env);
+        // The supervisor would find a file that has appeared in the folder of that start.
+        let paths = last.paths.for_start(&env).map_err(|err| refuse(&err.to_string()))?;
+        let mut selection = Self::load(&paths, &env).map_err(|failure| refuse(&failure.message))?;
         if is_adoption {
             selection.record.data_dir.clone_from(&last.data_dir);
             selection.record.runtime_dir.clone_from(&last.runtime_dir);
@@ -68,7 +71,7 @@ impl Selection {
         Ok(selection)
     }
 
-    /// Uses the defaults. Refuses if there are signs of a node whose start is not recorded, such as one of 0.5.
+    /// Uses the defaults. Refuses if there are signs of a node whose start is not recorded.
     /// `failed`: the last start of this user, which has not succeeded.
     pub(super) fn for_new_node(failed: Option<&StartRecord>, env: &Env) -> Result<Self, Failure> {
         let mut selection = Self::load(&ConfigSource::default(), env)?;
@@ -100,7 +103,7 @@ impl Selection {
     }
 
     fn load(paths: &ConfigSource, env: &Env) -> Result<Self, Failure> {
-        let loaded = paths.load(env, &[]).map_err(|err| Failure::new(Exit::BadConfig, err.to_string()))?.values;
+        let loaded = paths.load(env, &[])?.values;
         let uid = rustix::process::geteuid().as_raw();
         let runtime_dir = wk_config::runtime_dir(&loaded.config, env, uid, is_usable_base)
             .map_err(|err| Failure::new(Exit::BadConfig, err.to_string()))?;

@@ -119,12 +119,7 @@ impl ScaleConditions<'_> {
     fn allows_scale(self) -> bool {
         let Self { demand, instances, programs, accepts_clients } = self;
         let is_returning = |i| fallback::is_returning(demand, programs, i);
-        // UNTIL 0.8: a channel worker of 0.6 reports no version, and shortens the time of hooks in every move.
-        let mut channel_workers = instances.for_daemon(demand.spec.host_for(Daemon::Worker(Pool::Channel)));
-        let shortens_hooks = channel_workers
-            .any(|i| i.process.as_ref().is_some_and(|p| p.is_ready() && p.capabilities.version.is_empty()));
         accepts_clients
-            && !shortens_hooks
             && demand.all_required_ready(instances)
             && demand.ops.running().iter().all(Op::is_automatic)
             && demand.ops.waiting().next().is_none()

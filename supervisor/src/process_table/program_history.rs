@@ -148,12 +148,10 @@ impl ProgramHistory {
     pub(super) fn fallback(&self, daemon: Daemon) -> Option<Fallback> {
         let DaemonPrograms { good: Some(good), candidate: Some(candidate) } = self.get(daemon)? else { return None };
         let CandidateState::Rejected(rejection) = &candidate.state else { return None };
-        // UNTIL 0.8: programs of 0.6 do not report their version.
-        let version = if good.version.is_empty() { "0.6" } else { good.version.as_str() };
-        let reason = reasons::fallback(version, rejection.reason.clone());
+        let reason = reasons::fallback(&good.version, rejection.reason.clone());
         Some(Fallback {
             previous: good.id,
-            version: version.to_owned(),
+            version: good.version.clone(),
             rejected: candidate.id,
             fault: rejection.fault,
             reason,

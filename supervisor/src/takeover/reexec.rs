@@ -21,9 +21,9 @@ use rustix::fs::MemfdFlags;
 use serde::{Deserialize, Serialize};
 use wk_config::Env;
 use wk_ctl::config_loading::EnvFiles;
-use wk_ctl::installation::env_files_of_this_process;
 use wk_os::clock::boot_id;
 
+use crate::check;
 use crate::config::{Config, ConfigSource, LoadError};
 use crate::os::sys;
 use crate::systemd::notify::PassedFds;
@@ -52,7 +52,7 @@ impl Invocation {
     /// Trial run of the binary. It only reads the state and the configuration, and exits with 0 if it can use them.
     pub fn trial_command(&self, handover: File, config: &Config) -> Command {
         let mut command = Command::new(&self.binary);
-        command.env_clear().envs(variables(&config.env)).arg("reexec-trial").args(config.source.to_args());
+        command.env_clear().envs(variables(&config.env)).arg("reexec-trial");
         command.stdin(Stdio::from(handover));
         command
     }
@@ -106,20 +106,13 @@ pub struct Handover {
     /// Text of the registry ([`super::process_registry`]).
     #[serde(rename = "record")]
     pub registry: String,
-    /// Present values of keys that only change at a new start of the supervisor. A reexec does not count as a new
-    /// start. UNTIL 0.8: only 0.6 reads this.
-    #[serde(default)]
-    #[serde(rename = "own")]
-    pub pinned_values: BTreeMap<String, String>,
     /// Present configuration.
     pub config: String,
     /// Folder to which relative paths in the configuration refer.
     #[serde(default)]
     #[serde(rename = "folder")]
     pub working_dir: Option<PathBuf>,
-    /// UNTIL 0.8: `None` from 0.6.
-    #[serde(default)]
-    pub sources: Option<HandoverSources>,
+    pub sources: HandoverSources,
     /// Locks of the folders.
     pub locks: [i32; 2],
     /// Socket for `wkctl`.
@@ -137,7 +130,7 @@ pub struct Handover {
 }
 
 /// Paths of the node. The command line may mean others by now, because a link was changed or a folder was removed.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub struct HandoverSources {
     pub paths: ConfigSource,
     pub env_files: EnvFiles,
@@ -171,24 +164,20 @@ impl Handover {
     }
 
     /// Loads the configuration, but keeps the values of keys that only change with a new supervisor process.
-    fn load_config(&self, source: &ConfigSource, env: &Env) -> Result<Config, LoadError> {
+    fn load_config(&self, env: &Env) -> Result<Config, LoadError> {
         // Old values that this version refuses do not matter: the file may have others by now.
         let (previous, _) = wk_config::Config::from_json_lenient(&self.config)?;
-        self.keep_running_node(Config::load(&self.source(source, env), &self.env(env))?.check_reexec(&previous)?)
+        let config = Config::load(&self.source(), &self.env(env))?.check_reexec(&previous)?;
+        check::validate(&config, Some(&previous))?;
+        self.keep_running_node(config)
     }
 
     fn keep_running_node(&self, config: Config) -> Result<Config, LoadError> {
-        config.for_takeover(&self.config, self.sources.as_ref().map(|sources| sources.runtime_dir.as_path()))
+        config.for_running_node(&self.config, Some(&self.sources.runtime_dir))
     }
 
-    fn source(&self, command_line: &ConfigSource, env: &Env) -> ConfigSource {
-        match &self.sources {
-            Some(sources) => ConfigSource { env_files: sources.env_files.clone(), ..sources.paths.clone() },
-            None => {
-                let env_files = EnvFiles::unapplied(env_files_of_this_process(command_line, env));
-                ConfigSource { env_files, ..command_line.absolute_paths() }
-            }
-        }
+    fn source(&self) -> ConfigSource {
+        ConfigSource { env_files: self.sources.env_files.clone(), ..self.sources.paths.clone() }
     }
 
     /// The environment with the folder in which the node was started.
@@ -230,11 +219,10 @@ impl InheritedResources {
     ///
     /// # Errors
     /// Neither the new nor the old configuration can be used.
-    pub fn load_config(&self, source: &ConfigSource, env: &Env) -> Result<Config, LoadError> {
+    pub fn load_config(&self, env: &Env) -> Result<Config, LoadError> {
         let handover = &self.handover;
-        handover.load_config(source, env).or_else(|error| {
-            let saved =
-                Config::from_saved(&handover.source(source, env), &handover.env(env), &handover.config, &error)?;
+        handover.load_config(env).or_else(|error| {
+            let saved = Config::from_saved(&handover.source(), &handover.env(env), &handover.config, &error)?;
             handover.keep_running_node(saved)
         })
     }
@@ -271,8 +259,8 @@ pub fn take_inherited(env: &Env, passed_fds: &mut PassedFds) -> io::Result<Optio
 ///
 /// # Errors
 /// The outer error: this binary cannot use the state. The inner error: it cannot use the configuration.
-pub fn run_trial(source: &ConfigSource, env: &Env) -> io::Result<Result<Config, LoadError>> {
-    Ok(Handover::read(rustix::io::dup(io::stdin())?.into())?.load_config(source, env))
+pub fn run_trial(env: &Env) -> io::Result<Result<Config, LoadError>> {
+    Ok(Handover::read(rustix::io::dup(io::stdin())?.into())?.load_config(env))
 }
 
 #[cfg(test)]

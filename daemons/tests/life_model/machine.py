@@ -145,6 +145,13 @@ class Machine:
         expect(is_closed, "the node keeps a descriptor of its caller")
         return Result(result.returncode, result.stdout)
 
+    def wkctl_in_background(self, *words: str) -> subprocess.Popen[bytes]:
+        """Runs a command as `cron`, without waiting for it."""
+        print(f"cron$ wkctl {' '.join(words)} &", flush=True)
+        uid = UIDS["owner"]
+        env = {"HOME": str(HOME)}
+        return subprocess.Popen([BIN / "wkctl", *words], env=env, cwd=HOME, user=uid, group=uid, extra_groups=[])
+
     def start_unit(self) -> None:
         """Starts the supervisor as systemd does, which reads the file of variables as root."""
         env = dict(line.split("=", 1) for line in UNIT_VARIABLES.read_text().splitlines())

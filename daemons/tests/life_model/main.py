@@ -45,6 +45,14 @@ STORIES = [
     "unit start:options:owner edit:open reexec reload:apply:admin",
     "unit start:options:owner reexec bad-release:roll:cluster kill-supervisor start:bare:owner bad-release:kill:api",
     "unit start:options:owner hide-variables reload:plain:root edit:open reload:apply:root reexec",
+    "home edit:token start:options:owner misspell:key misspell:variable stop:all:owner misspell:key start:bare:cron",
+    "unit edit:token start:options:owner misspell:variable misspell:key kill-daemon:api",
+    "home edit:token start:options:owner forget:token stop:all:owner forget:file forget:token start:bare:cron",
+    "home set-variable start:options:owner kill-supervisor start:options:cron reboot start:options:cron forget:file",
+    "home start:options:owner interrupt-reload:cancel:0 kill-daemon:api reload:apply:cron",
+    "shared start:options:owner interrupt-reload:kill:0",
+    "home start:options:owner interrupt-reload:cancel:2",
+    "unit start:options:owner interrupt-reload:kill:2",
 ]
 
 

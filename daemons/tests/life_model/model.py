@@ -9,10 +9,11 @@ from collections import defaultdict
 from dataclasses import dataclass, replace
 
 import checks
-from checks import ALL_DAEMONS, REQUIRED_DAEMONS
+from checks import ALL_DAEMONS, LOOPBACK, REQUIRED_DAEMONS
 from machine import HOME, LAB, UIDS, UNIT_VARIABLES, Machine, Result, expect, wait_for
 
 TOKEN_VARIABLE = "WK_MANAGERTOKEN"
+MISSPELT_VARIABLE = "WK_MANAGERTOKN"
 CALLERS = ["owner", "cron", "root", "admin", "viewer", "stranger"]
 # Daemons that get a bad release, with their programs.
 PROGRAMS = {"cluster": "wk-cluster", "api": "wk-api", "worker.push": "wk-worker"}
@@ -40,6 +41,9 @@ def random_step(rng: random.Random, layout: str) -> str:
         f"edit:{rng.choice(['data', 'open', 'token'])}": 3,
         f"kill-daemon:{rng.choice(['cluster', 'gateway', 'api', 'worker.push'])}": 2,
         f"bad-release:{rng.choice(['roll', 'kill'])}:{rng.choice(list(PROGRAMS))}": 2,
+        f"misspell:{rng.choice(['key', 'variable'])}": 2,
+        f"forget:{rng.choice(['file', 'token'])}": 2,
+        f"interrupt-reload:{rng.choice(['cancel', 'kill'])}:{rng.randint(0, 3)}": 1,
         "kill-supervisor": 3,
         "reboot": 1,
         "reexec": 1,
@@ -50,6 +54,11 @@ def random_step(rng: random.Random, layout: str) -> str:
     else:
         weights |= {"failed-trial": 1, "trial": 1, "other-data": 1, "turn-link": 1, "root-node": 1}
     return rng.choices(list(weights), list(weights.values()))[0]
+
+
+def expect_refused(result: Result, hint: str) -> None:
+    expect(result.code == 78, f"a slip ends with {result.code}, not with 78")
+    expect(hint in result.text, f"the refusal does not name {hint}")
 
 
 @dataclass(frozen=True)
@@ -84,6 +93,11 @@ class Model:
         # Tokens with which the api may run. It has the newest only after a restart.
         self.possible_tokens: set[str | None] = set()
         self.former_tokens: set[str | None] = set()
+        # Data that have been served with a token for the api.
+        self.protected_data: set[str] = set()
+        # Whether the supervisor has settings that require tokens of clients, and the gateway that began before that.
+        self.requires_login_tokens = False
+        self.earlier_gateway: int | None = None
         self.messages: dict[str, list[str]] = defaultdict(list)
         self.observers = itertools.cycle(CALLERS[:5] if machine.layout == "home" else CALLERS)
         self.write_files()
@@ -96,6 +110,8 @@ class Model:
             checks.check_reports(self.machine, caller, has_run=self.node is not None)
         if self.node and self.machine.daemons().keys() >= REQUIRED_DAEMONS:
             token = checks.check_tokens(self.possible_tokens, self.former_tokens)
+            if self.requires_login_tokens and self.machine.daemons().get("gateway@0") != self.earlier_gateway:
+                expect(not checks.logs_in_without_token(LOOPBACK, timeout=5), "a client logs in without a token")
             checks.check_messages(self.messages[self.node.data], token)
             checks.check_monitoring(self.machine.is_supervised(), token)
 
@@ -106,11 +122,13 @@ class Model:
             f"rootDir: {HOME / self.settings.data}",
             f"addr: tcp://{host}:5100",
             f"httpAddr: {host}:5001",
-            f"tokenAuthOn: {str(self.settings.is_open).lower()}",
-            f"managerToken: {self.settings.token or ''}",
             "manager: {addr: '127.0.0.1:5300', password: password of the model}",
             "supervisor: {adminGroup: lab-admin, viewerGroup: lab-viewer}",
         ]
+        if not self.settings.is_open:
+            lines.append("tokenAuthOn: false")
+        if self.settings.token:
+            lines.append(f"managerToken: {self.settings.token}")
         self.machine.config_file().write_text("\n".join(lines))
         if self.unit_variable:
             UNIT_VARIABLES.write_text(f"{TOKEN_VARIABLE}={self.unit_variable}\n")
@@ -126,7 +144,29 @@ class Model:
         if restarts_daemons:
             self.former_tokens |= self.possible_tokens
             self.possible_tokens = set()
-        self.possible_tokens.add(self.node.variable or self.settings.token)
+        token = self.node.variable or self.settings.token
+        self.possible_tokens.add(token)
+        if token:
+            self.protected_data.add(self.node.data)
+        if self.settings.is_open and (restarts_daemons or not self.requires_login_tokens):
+            self.requires_login_tokens = True
+            self.earlier_gateway = None if restarts_daemons else self.machine.daemons().get("gateway@0")
+
+    def expect_refusal(self, hint: str) -> None:
+        """Every command that would read the present file refuses it, and no process changes."""
+        before = self.machine.processes()
+        if self.machine.is_supervised():
+            commands = [["check"], ["reload", "--dry-run"], ["reload"], ["reload", "--apply"], ["reexec"]]
+        else:
+            commands = [["start", "--config", str(self.machine.config_file())]]
+        for words in commands:
+            expect_refused(self.machine.wkctl("cron", *words), hint)
+        expect(self.machine.processes() == before, "a refused command has changed the processes")
+
+    def undo_slip(self) -> None:
+        self.write_files()
+        if self.machine.is_supervised():
+            self.reload("plain", "cron")
 
     def supervisor_command(self, caller: str, *words: str, refusals: tuple[int, ...] = ()) -> Result:
         """Runs a command that needs a supervisor, and that does not pass on the variables of its caller."""
@@ -158,15 +198,22 @@ class Model:
         if form == "bare" and self.is_trial_last and not is_adoption:
             self.start_after_trial()
             form = "options"
+        data = self.node.data if is_adoption and self.node else self.settings.data
         if form == "bare" and self.recorded:
             result = self.machine.wkctl(caller, "start")
-            data = self.node.data if is_adoption and self.node else self.settings.data
             if Start(data, variable) != self.recorded:
                 expect(result.code == 78, "a start without options is not refused, although it would differ")
                 return False
         else:
             file = "wk.yaml" if caller == "owner" else str(self.machine.config_file())
             result = self.machine.wkctl(caller, "start", "--config", file)
+        if data in self.protected_data and not (variable or self.settings.token):
+            # Daemons that run need a supervisor. It keeps their settings, which the checks after this step show.
+            if is_adoption and self.machine.is_supervised():
+                self.kill_supervisor()
+            else:
+                expect_refused(result, "managerToken")
+            return False
         expect(result.code == 0, "the start fails")
         self.on_new_supervisor(variable, is_adoption)
         return True
@@ -235,7 +282,7 @@ class Model:
 
     def reload(self, mode: str, caller: str) -> None:
         words = ["reload", "--apply"] if mode == "apply" else ["reload"]
-        may_be_refused = self.settings.is_open and (mode == "plain" or self.is_unit_variable_hidden)
+        may_be_refused = self.settings.is_open and self.is_unit_variable_hidden
         result = self.supervisor_command(caller, *words, refusals=(78,) if may_be_refused else ())
         if result.code != 0:
             return
@@ -244,6 +291,69 @@ class Model:
             expect(f"{UNIT_VARIABLES} cannot be read" in result.text, "the reload does not name the unreadable file")
         if self.node and self.node.variable and self.settings.token:
             expect(TOKEN_VARIABLE in result.text, "the reload does not name the variable that overrides the file")
+
+    def interrupt_reload(self, how: str, replaced: str) -> None:
+        """The roll of a reload that opens the ports ends after some daemons. Then the gateway crashes."""
+        before = self.machine.daemons()
+        if not self.machine.is_supervised() or not before.keys() >= ALL_DAEMONS or self.is_unit_variable_hidden:
+            return
+        self.edit("open")
+        with self.machine.wkctl_in_background("reload", "--apply") as command:
+
+            def is_due() -> bool:
+                new = self.machine.daemons().items() - before.items()
+                return command.poll() is not None or len(new) >= int(replaced) and bool(self.operations())
+
+            expect(wait_for(is_due), "the reload does not roll")
+            expect(command.poll() in (None, 0), "the reload fails")
+            if how == "cancel":
+                for number in self.operations():
+                    self.machine.wkctl("cron", "op", "cancel", str(number))
+            else:
+                self.machine.kill([self.machine.processes()["supervisor"]])
+        self.load_settings(restarts_daemons=False)
+        self.start("options", "cron")
+        expect(wait_for(lambda: not self.operations() and self.is_settled()), "the node does not recover")
+        self.kill_daemon("gateway")
+
+    def operations(self) -> list[int]:
+        text = self.machine.wkctl("cron", "status", "-o", "json").text
+        return [row["op"] for row in json.JSONDecoder().raw_decode(text)[0]["ops"]]
+
+    def misspell(self, what: str) -> None:
+        file = self.machine.config_file()
+        is_unit = self.machine.layout == "unit"
+        if is_unit and (not self.machine.is_supervised() or what == "variable" and self.is_unit_variable_hidden):
+            return
+        if what == "key":
+            key = "managerToken" if self.settings.token else "httpAddr"
+            file.write_text(file.read_text().replace(key, key[:-2] + key[-1]))
+            self.expect_refusal(key)
+        elif is_unit:
+            UNIT_VARIABLES.write_text(f"{MISSPELT_VARIABLE}=token\n")
+            self.expect_refusal(TOKEN_VARIABLE)
+            UNIT_VARIABLES.write_text("")
+        else:
+            result = self.machine.wkctl("cron", "start", "--config", str(file), **{MISSPELT_VARIABLE: "token"})
+            expect_refused(result, TOKEN_VARIABLE)
+        self.undo_slip()
+
+    def forget(self, what: str) -> None:
+        """Data that have had a token are to be served without the file, or without its line for the token."""
+        is_stopped = not self.machine.processes()
+        runs_with_file_alone = self.machine.is_supervised() and self.node == Start(self.settings.data, None)
+        if self.machine.layout == "unit" or self.settings.data not in self.protected_data:
+            return
+        if what == "file" and is_stopped:
+            for options in (["--config", "/dev/null"], ["--data", str(HOME / self.settings.data / "data")]):
+                result = self.machine.wkctl("cron", "start", *options, WK_ROOTDIR=str(HOME / self.settings.data))
+                expect_refused(result, "managerToken")
+            expect(not self.machine.processes(), "a refused start has left processes")
+        elif what == "token" and (is_stopped or runs_with_file_alone):
+            file = self.machine.config_file()
+            file.write_text(file.read_text().replace("managerToken", "# managerToken"))
+            self.expect_refusal("managerToken")
+            self.undo_slip()
 
     def reexec(self) -> None:
         refusals = (78,) if self.settings.is_open and self.is_unit_variable_hidden else ()

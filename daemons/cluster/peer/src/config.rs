@@ -60,8 +60,8 @@ impl PeerConfig {
 
     /// Whether the operator wants several nodes. If not, and there are no other members, the port stays closed.
     #[must_use]
-    pub fn is_multi_node(&self, node: NodeId) -> bool {
-        !self.token.is_empty() || self.other_nodes(node).next().is_some()
+    pub fn is_multi_node(&self) -> bool {
+        !self.token.is_empty()
     }
 
     /// All nodes in the configuration except `node`.

@@ -141,9 +141,9 @@ impl Handshake<'_> {
         transcript
     }
 
-    /// Key with which this node dials. Without a token, the key is empty.
-    fn first_key(&self) -> hmac::Key {
-        hmac_key(self.token.all().first().map_or("", |token| token.expose()))
+    /// Keys of this node's tokens. It dials with the first.
+    fn keys(&self) -> impl Iterator<Item = hmac::Key> {
+        self.token.all().iter().map(|token| hmac::Key::new(hmac::HMAC_SHA256, token.expose().as_bytes()))
     }
 
     fn prove(&self, key: &hmac::Key, label: &[u8], hellos: [&[u8]; 2]) -> pb::Proof {
@@ -153,8 +153,7 @@ impl Handshake<'_> {
     /// Returns the key with which the proof was made. `None`: it is of no token of this node.
     fn verify(&self, label: &[u8], hellos: [&[u8]; 2], proof: &pb::Proof) -> Option<hmac::Key> {
         let transcript = self.transcript(label, hellos);
-        let other_keys = self.token.all().iter().skip(1).map(|token| hmac_key(token.expose()));
-        [self.first_key()].into_iter().chain(other_keys).find(|key| hmac::verify(key, &transcript, &proof.hmac).is_ok())
+        self.keys().find(|key| hmac::verify(key, &transcript, &proof.hmac).is_ok())
     }
 
     /// First step of the dialling side: exchanges the descriptions, so that it knows which node answers.
@@ -199,7 +198,8 @@ impl Handshake<'_> {
         socket: &mut S,
         HelloPair { ours, theirs, .. }: &HelloPair,
     ) -> Result<HandshakeOutcome, HandshakeError> {
-        send(socket, &self.prove(&self.first_key(), DIALER_LABEL, [ours, theirs])).await?;
+        let key = self.keys().next().ok_or(HandshakeError::TokenMismatch)?;
+        send(socket, &self.prove(&key, DIALER_LABEL, [ours, theirs])).await?;
         let (result, _): (pb::HandshakeResult, _) = receive(socket).await?;
         let is_authentic = self.verify(ACCEPTOR_LABEL, [ours, theirs], &result.proof.unwrap_or_default()).is_some();
         Ok(HandshakeOutcome { refusal: result.refusal, is_authentic })
@@ -232,10 +232,6 @@ impl Handshake<'_> {
         send(socket, &pb::HandshakeResult { refusal: decision.clone().err().unwrap_or_default(), proof }).await?;
         decision.map(|node| (node, hello)).map_err(HandshakeError::Refused)
     }
-}
-
-fn hmac_key(token: &str) -> hmac::Key {
-    hmac::Key::new(hmac::HMAC_SHA256, token.as_bytes())
 }
 
 /// Sends a message after its length, and returns the bytes of the message.
@@ -281,7 +277,7 @@ mod tests {
         assert_eq!(run_handshake(["a secret", "a secret"], [1, 1], true).await, [Ok(2), Ok(1)]);
         let token_error = || Err(HandshakeError::TokenMismatch.to_string());
         assert_eq!(run_handshake(["a secret", "another"], [1, 1], true).await, [token_error(), token_error()]);
-        assert_eq!(run_handshake(["", "another"], [1, 1], true).await, [token_error(), token_error()]);
+        assert_eq!(run_handshake(["a secret", ""], [1, 1], true).await, [token_error(), token_error()]);
         assert_eq!(
             run_handshake(["a secret", "a secret"], [1, 2], true).await,
             [token_error(), token_error()],
@@ -292,13 +288,26 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn node_without_token_neither_proves_nor_accepts_the_empty_key() {
+        let token = ClusterTokens::default();
+        let side = Handshake { hello: pb::Hello::default(), token: &token, channel_binding: [1; 32] };
+        let proof = side.prove(&hmac::Key::new(hmac::HMAC_SHA256, b""), DIALER_LABEL, [b"a", b"b"]);
+        assert!(side.verify(DIALER_LABEL, [b"a", b"b"], &proof).is_none());
+
+        let (mut socket, _other_end) = tokio::io::duplex(4096);
+        let hellos =
+            HelloPair { ours: Default::default(), theirs: Default::default(), peer_hello: pb::Hello::default() };
+        assert!(matches!(side.exchange_proofs(&mut socket, hellos).await, Err(HandshakeError::TokenMismatch)));
+    }
+
+    #[tokio::test]
     async fn neighbouring_steps_of_a_token_change_connect_in_both_directions() {
         for [earlier, later] in [["old", "old+new"], ["old+new", "new+old"], ["new+old", "new"]] {
             for tokens in [[earlier, later], [later, earlier]] {
                 assert_eq!(run_handshake(tokens, [1, 1], true).await, [Ok(2), Ok(1)], "{tokens:?}");
             }
         }
-        for tokens in [["new+old", "old"], ["other", "old+new"], ["", "old+new"]] {
+        for tokens in [["new+old", "old"], ["other", "old+new"]] {
             let results = run_handshake(tokens, [1, 1], true).await;
             assert_eq!(results, [(); 2].map(|()| Err(HandshakeError::TokenMismatch.to_string())), "{tokens:?}");
         }

@@ -380,7 +380,7 @@ async fn follower_crash_under_load_does_not_stall_writes() {
     }
 }
 
-/// Uses a configuration like that of the original: the same list of nodes everywhere, and no token.
+/// Uses a configuration like that of the original: the same list of nodes everywhere.
 #[tokio::test]
 async fn nodes_with_same_static_list_form_a_cluster() {
     let dirs: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
@@ -388,6 +388,7 @@ async fn nodes_with_same_static_list_form_a_cluster() {
     let configs = dirs.iter().zip(&init_nodes).map(|(dir, entry)| {
         let peers = PeerConfig {
             listen: ListenAddr::local(entry.addr.port),
+            token: ClusterTokens::new([TOKEN]),
             init_nodes: init_nodes.clone(),
             ..PeerConfig::default()
         };

@@ -37,7 +37,9 @@ pub(super) async fn accept_loop(shared: &Arc<SharedLinkState>, listener: std::ne
         // Cancel-safe: a connection is either accepted or still in the queue of the listener.
         tokio::select! {
             accepted = listener.accept() => match accepted {
-                Ok((socket, remote)) => handshakes.start(shared, socket, remote),
+                Ok((socket, remote)) => {
+                    handshakes.start(shared, socket, SocketAddr::new(remote.ip().to_canonical(), remote.port()));
+                }
                 Err(err) => {
                     tracing::warn!(%err, "accept failed");
                     tokio::time::sleep(Duration::from_millis(50)).await;
@@ -99,12 +101,11 @@ async fn handshake_inbound(
         move_to_current_runtime(&mut socket)?;
         handshake::exchange_preamble(&mut socket, false, shared.settings.insecure).await?;
         set_socket_timeouts(&socket, Purpose::Snapshot)?;
-        let allowed_ids = shared.init_node_ids_at(remote.ip()).await;
         let (mut conn, channel_binding): (Box<dyn PeerStream>, ChannelBinding) = match &shared.tls {
             Some(tls) => tls.accept(socket).await?,
             None => (Box::new(socket), ChannelBinding::default()),
         };
-        let authorize = |node, hello: &pb::Hello| shared.authorize(node, hello, remote.ip(), allowed_ids.as_deref());
+        let authorize = |node, hello: &pb::Hello| shared.authorize(node, hello, remote.ip());
         let (node, hello) =
             shared.new_handshake(Purpose::Unspecified, channel_binding).accept(&mut conn, authorize).await?;
         Ok::<_, HandshakeError>(AuthenticatedConn { node, hello, conn, remote })
@@ -179,15 +180,8 @@ impl SharedLinkState {
         }
     }
 
-    /// Decides whether a node with a valid proof may connect. `allowed_ids`: ids of the nodes that `cluster.initNodes`
-    /// lists at its address; `None`: there is a token, so the address does not matter.
-    fn authorize(
-        &self,
-        node: NodeId,
-        hello: &pb::Hello,
-        remote: IpAddr,
-        allowed_ids: Option<&[u16]>,
-    ) -> Result<(), String> {
+    /// Decides whether a node with a valid proof may connect.
+    fn authorize(&self, node: NodeId, hello: &pb::Hello, remote: IpAddr) -> Result<(), String> {
         let settings = &self.settings;
         if hello.incarnation == self.incarnations.local {
             return Err(
@@ -206,12 +200,6 @@ impl SharedLinkState {
             return Err(format!(
                 "raft.electionMax is {ours}ms on node {} and {theirs}ms on node {node}: set the same value",
                 settings.node
-            ));
-        }
-        if allowed_ids.is_some_and(|allowed_ids| !allowed_ids.contains(&node.0)) {
-            let text = "without cluster.token only nodes of cluster.initNodes are accepted, from the addresses there";
-            return Err(format!(
-                "{text}: set the same cluster.token on all nodes, or the address of node {node} in the list"
             ));
         }
         if hello.purpose() == Purpose::Join {
@@ -239,22 +227,6 @@ impl SharedLinkState {
         let mut addresses =
             members.into_iter().filter_map(|node| address_book.last_good(node)?.parse::<SocketAddr>().ok());
         addresses.any(|address| address.ip().to_canonical() == remote.to_canonical())
-    }
-
-    /// Ids of the nodes in `cluster.initNodes` whose host has this address. `None`: there is a token, so the address
-    /// does not matter.
-    async fn init_node_ids_at(&self, remote: IpAddr) -> Option<Vec<u16>> {
-        if !self.settings.token.is_empty() {
-            return None;
-        }
-        let mut ids = Vec::new();
-        for node in &self.settings.init_nodes {
-            let found = tokio::net::lookup_host((node.addr.host.trim_matches(['[', ']']), node.addr.port)).await;
-            if found.is_ok_and(|mut found| found.any(|address| address.ip().to_canonical() == remote.to_canonical())) {
-                ids.push(node.id);
-            }
-        }
-        Some(ids)
     }
 }
 

@@ -122,12 +122,9 @@ impl SharedLinkState {
         advertised_address(&self.settings, self.listen_addr, local_ip)
     }
 
-    /// Records an address that was reported for a node. Does nothing if `cluster.token` is not set, because then
-    /// anybody could report an address.
+    /// Records an address that was reported for a node.
     pub(super) fn record_reported_address(&self, node: NodeId, address: String) {
-        if !self.settings.token.is_empty() {
-            self.address_book.send_if_modified(|address_book| address_book.record_reported(node, address));
-        }
+        self.address_book.send_if_modified(|address_book| address_book.record_reported(node, address));
     }
 
     /// Dials all addresses of a node. See [`first_connection`].

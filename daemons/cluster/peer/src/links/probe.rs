@@ -48,10 +48,8 @@ impl SharedLinkState {
     async fn probe_cluster(&self, address: &str) -> Result<PeerCluster, HandshakeError> {
         let socket = TcpStream::connect(address).await?;
         let (mut conn, mut handshake) = self.begin_handshake(socket, Purpose::Join).await?;
-        if !self.settings.token.is_empty() {
-            // Nodes of different clusters can have the same id, about which the other side would log a warning.
-            handshake.hello.node = 0;
-        }
+        // Nodes of different clusters can have the same id, about which the other side would log a warning.
+        handshake.hello.node = 0;
         let hellos = handshake.exchange_hellos(&mut conn).await?;
         if hellos.peer_hello.incarnation == self.incarnations.local {
             return Ok(PeerCluster::Same);

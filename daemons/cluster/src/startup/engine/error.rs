@@ -55,10 +55,7 @@ pub enum OpenError {
     },
     /// The data belong to a cluster of several nodes, but the configuration names no cluster. The other daemons need
     /// these settings.
-    #[error(
-        "this node belongs to a cluster of several: keep cluster.seed, cluster.initNodes or cluster.token in its \
-         configuration"
-    )]
+    #[error("this node belongs to a cluster of several: keep cluster.token in its configuration")]
     MissingPeerConfig,
     /// The data of this node belong to a different cluster than the node at `cluster.seed`.
     #[error(

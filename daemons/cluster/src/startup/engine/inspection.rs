@@ -132,7 +132,7 @@ fn check_membership(config: &Config, members: &Members, identity: &Identity) -> 
     if members.is_removed(config.node) {
         return Err(OpenError::NodeRemoved { node: config.node });
     }
-    if (members.serving_node().is_some() || identity.joined) && !config.peers.is_multi_node(config.node) {
+    if (members.serving_node().is_some() || identity.joined) && !config.peers.is_multi_node() {
         return Err(OpenError::MissingPeerConfig);
     }
     Ok(())

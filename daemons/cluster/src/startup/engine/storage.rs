@@ -48,7 +48,7 @@ pub(super) async fn open_storage_and_links(
     let has_peers = members.serving_node().is_some();
     let links = match links {
         Some(links) => links,
-        None if config.peers.is_multi_node(config.node) => open_links(config, node, &identity.cluster_id, on_stage)?,
+        None if config.peers.is_multi_node() => open_links(config, node, &identity.cluster_id, on_stage)?,
         None => {
             on_stage(StartupStage::PeerPort);
             return Ok((storage, None));
@@ -190,7 +190,7 @@ async fn open_or_repair(
             result => return result,
         };
         let identity = match Identity::read(&config.dir) {
-            Some(identity) if config.peers.is_multi_node(config.node) && !restore::is_pending(config) => identity,
+            Some(identity) if config.peers.is_multi_node() && !restore::is_pending(config) => identity,
             _ => return Err(OpenError::Damaged(damage)),
         };
         let links = open_dial_only_links(link_settings(config, config.node))?;

@@ -1,7 +1,7 @@
 //! The port for other nodes, the connections to them, and the thread that runs them.
 //!
 //! - [`dialer`], [`parallel_dial`], [`connect`] and [`client`]: outgoing connections;
-//! - [`acceptor`] and [`server`]: incoming connections;
+//! - [`listener`], [`acceptor`] and [`server`]: incoming connections;
 //! - [`snapshot`]: snapshots of groups; [`forwarding`]: read barriers and forwarded writes; [`tunnel`] and
 //!   [`tunnel_dialer`]: connections to processes on other nodes;
 //! - [`address_book`]: addresses of the nodes; [`duplicate_node`]: two machines with the same node id;
@@ -14,6 +14,7 @@ mod connect;
 mod dialer;
 mod duplicate_node;
 pub(crate) mod forwarding;
+mod listener;
 mod parallel_dial;
 pub(crate) mod probe;
 mod server;
@@ -67,7 +68,7 @@ pub struct LinkSettings {
     pub node: NodeId,
     /// `cluster.addr`.
     pub listen: SocketAddr,
-    /// `cluster.token`. Empty: only the nodes of `init_nodes` may connect, and only from their addresses.
+    /// `cluster.token`. Without one, every handshake fails.
     pub token: ClusterTokens,
     /// `cluster.insecure`: connections are not encrypted.
     pub insecure: bool,
@@ -165,9 +166,9 @@ impl PeerLinks {
     /// # Errors
     /// The port is in use, or a thread or key could not be created.
     pub fn open(settings: LinkSettings, cluster_id: &str) -> io::Result<Self> {
-        let listener = std::net::TcpListener::bind(settings.listen)?;
+        let listener = listener::bind(settings.listen)?;
         listener.set_nonblocking(true)?;
-        let listen_addr = listener.local_addr()?;
+        let listen_addr = SocketAddr::new(settings.listen.ip(), listener.local_addr()?.port());
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let incarnations = Incarnations::new()?;
         let shared = Arc::new(SharedLinkState {

@@ -32,7 +32,7 @@ pub(crate) enum ChangeRefusal {
     TextsForbidden(String),
     #[error("a new `{address}` needs `{secret}` again: enter it in the same change, or leave it empty")]
     SecretRequired { address: String, secret: String },
-    #[error("`{0}` has changed, but still contains ******: enter its credentials again")]
+    #[error("`{0}` has changed, but still contains ******: enter the whole address again")]
     MaskedAddress(String),
 }
 
@@ -111,7 +111,8 @@ fn restore_secrets(old: &Settings, mut new: Settings, template: &[TemplateField]
     new
 }
 
-/// Returns the configuration as operators see it: secrets and the credentials in addresses are masked.
+/// Returns the configuration as operators see it: secrets are masked, and so is all of an address but its
+/// scheme, host and port.
 pub(crate) fn mask_secrets(stored: &Settings, template: &[TemplateField]) -> Settings {
     stored.iter().map(|(name, value)| (name.clone(), mask_value(name, value, template))).collect()
 }
@@ -254,7 +255,7 @@ mod tests {
             assert!(matches!(plan(json!({"to": address}), true), Err(ChangeRefusal::SecretRequired { .. })));
         }
         assert_eq!(
-            plan(json!({"to": "http://******@b/v1", "key": ""}), true),
+            plan(json!({"to": "http://b/******", "key": ""}), true),
             Err(ChangeRefusal::MaskedAddress("to".into()))
         );
         assert_eq!(plan(json!({"to": "http://b", "key": "s3"}), true).unwrap(), "to");

@@ -5,7 +5,7 @@
 # Relative folders start at the working directory, ~ is the home folder. The file is UTF-8 or UTF-16; any other encoding is named in its first line: # coding: gbk
 # Times: 500ms, 5s, 3m, 2h, 7d. Sizes: 512KB, 256MB, 1GB. Write the unit. `wksupervisor check` reports every problem at once.
 
-mode: debug                       # debug, release, bench, test: log level and API pages
+mode: debug                       # debug, release, bench, test: log level; release hides the API pages and the demo
 rootDir: ~/wukongim               # holds logs, data and generated secrets
 # dataDir: /var/lib/wukongim      # default <rootDir>/data; --data DIR overrides it
 
@@ -14,17 +14,16 @@ wsAddr: ws://0.0.0.0:5200         # clients, WebSocket
 # wssAddr: wss://0.0.0.0:5210     # clients, WebSocket with TLS; this and the next two need tls.certFile
 # tlsAddr: tcp://0.0.0.0:5110     # clients, TCP with TLS
 # httpsAddr: 0.0.0.0:5443         # backend API with TLS, beside httpAddr
-httpsOnly: false                  # true: httpAddr, manager.addr and demo.addr answer this machine only, unless they are set
+# httpsOnly: true                 # httpAddr and manager.addr answer this machine only, unless they are set
 # tls:                            # changed files are reloaded within 10s, without closing connections
 #   certFile: /path/fullchain.pem # certificate with its chain; wssConfig.certFile and .keyFile are older names
 #   keyFile: /path/privkey.pem    # not set: the key is in certFile
-# httpAddr: 0.0.0.0:5001          # backend API; default: this machine only without managerToken; all addresses with it, and in a container
-# managerToken: ""                # required header `token` of the API when set
+# httpAddr: 0.0.0.0:5001          # backend API; default: this machine only without managerToken; all addresses with it. A container needs one of the two
+# managerToken: <secret>          # required header `token` of the API when set; `openssl rand -hex 16` makes one
 # allowedOrigins: [https://app.example.com]   # web pages that may call the API while there is no managerToken
 managerUID: ____manager
-tokenAuthOn: false                # true: CONNECT needs the token set by POST /user/token. Use true in production
-whitelistOffOfPerson: true        # true: allow lists of persons are not checked
-stress: false                     # true: no token is checked, even with tokenAuthOn
+tokenAuthOn: true                 # CONNECT needs the token set by POST /user/token; false: anybody logs in under any name
+# whitelistOffOfPerson: false     # allow lists of persons are checked; by default they are not
 disableEncryption: false
 disableJSONRPC: false
 disableCMDMessageSync: false
@@ -55,8 +54,8 @@ manager:
   # addr: 0.0.0.0:5300            # default: this machine only without managerToken
   # password: ""                  # of the operator admin; generated at the first start and shown once
 demo:
-  # on: true                      # the default is false with mode: release, and with tokenAuthOn. The demo lets strangers create users
-  # addr: 0.0.0.0:5172            # default: this machine only without managerToken
+  # on: true                      # the default is false with mode: release. The demo lets strangers create users
+  # addr: 0.0.0.0:5172            # default: this machine only
   # kill: false                   # true: visitors may kill workers
 # auth:
 #   users: ["admin:password:*"]   # none by default
@@ -68,7 +67,6 @@ jwt:
 logger:
   level: auto                     # debug, info, warn, error (or 1 to 4); auto or 0: by mode
   dir: logs                       # relative to rootDir
-  traceOn: false                  # no effect, accepted for files of the original; use trace.messages
 trace:
   messages: false                 # true: the manager shows the path of each message through the node
   # prometheusApiUrl: http://prometheus:9090   # charts of the manager
@@ -80,8 +78,6 @@ channel:
   membersMayReact: false          # true: members may react where only an allow list may write
 conversation:
   on: true
-  syncInterval: 1m                # no effect, accepted for files of the original
-  syncOnce: 100                   # no effect, accepted for files of the original
   userMaxCount: 1000
   exact: false                    # true is recommended for apps
 messageRetry:
@@ -92,7 +88,7 @@ tag:
   expire: 20m
 customerService:
   visitorsSuffix: ___vstr
-  # visitorsOn: true              # visitors log in without a token until one is set for them; false: everyone needs one
+  # visitorsOn: true              # visitors log in without a token until one is set for them; by default everyone needs one
 
 webhook:
   # httpAddr: http://backend/webhook
@@ -168,14 +164,8 @@ cluster:
   # replaceAfter: 10m             # with `wkctl nodes copies 3`: other nodes get the replicas of a node that is down this long; not set: never
   # initNodes: [1001@10.0.0.1:11110, 1002@10.0.0.2:11110, 1003@10.0.0.3:11110]
   # seed: 1001@10.0.0.1:11110     # join an existing cluster
-  # token: ""                     # the same on all nodes, 16 characters or more: `openssl rand -hex 16` makes one; a list of two while it is changed
-  role: replica                   # no effect, accepted for files of the original: every node keeps replicas
-  slotCount: 1024                 # no effect, accepted for files of the original: the number is fixed
+  # token: ""                     # needed by several nodes: the same on all, 16 characters or more: `openssl rand -hex 16` makes one; a list of two while it is changed
   slotGroupCount: 16              # number of shards; only read when the cluster is created
-  slotReplicaCount: 3             # no effect, accepted for files of the original: every node has all users, channels and conversations
-  channelReplicaCount: 3          # no effect, accepted for files of the original: `wkctl nodes copies` sets how many nodes keep each message (default: all)
-  reqTimeout: 10s                 # this and the next one have no effect, and are accepted for files of the original
-  pongMaxTick: 30
   insecure: false                 # true: nothing is encrypted between nodes
   threads: 0                      # for the raft groups. 0: cores / 4, at least 2; with up to 3 cores 1
 raft:
@@ -193,7 +183,7 @@ storage:
   scrubRate: 8MB                  # size that the scrub reads each second
 retention:                        # how much of the messages is kept; not set, or 0: all. The oldest are deleted first, see docs/operate/retention.md
   enforceExpire: false            # true: a message is deleted when its field expire has passed
-  # maxAge: 90d                   # older messages are deleted; m means minutes, so six months are 180d
+  # maxAge: 90d                   # older messages are deleted; m means minutes, so six months are 180d; at least 1h
   # maxCount: 10000               # number of messages that each channel keeps
   # maxBytes: 100MB               # disk space for the messages of each channel
   # totalBytes: 50GB              # disk space for the messages of all channels
@@ -206,8 +196,6 @@ channelRuntime:
   batchMessages: 256
   batchBytes: 512KB
   queueMessages: 4096
-membership:
-  autoJoin: true                  # no effect, accepted for existing files: the cluster chooses its voters itself
 
 gateway:
   subReactors: 0                  # 0: half of the cores, fewer with little memory
@@ -217,7 +205,7 @@ gateway:
   jsonRpcDialect: v2              # v3: payloads as objects, refusals as errors. A WebSocket URL can choose with ?dialect=v3
 proxyProtocol:
   mode: auto                      # auto, off, required
-  # trusted: [10.0.0.0/8]         # addresses that may send a PROXY header; not set: all
+  # trusted: [10.0.0.0/8]         # addresses that may send a PROXY header or X-Forwarded-For, besides this machine
 limits:
   handshakeTimeout: 10s
   frameBytes: 1MB
@@ -284,5 +272,3 @@ supervisor:
   #     pidsMax: 1000
   #     cpuWeight: 100
   #     filesMax: 1000000         # open files
-benchApi:
-  on: false                       # no effect, accepted for existing files

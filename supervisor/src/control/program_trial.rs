@@ -10,7 +10,6 @@ use tokio::time::Instant;
 use wk_types::{Daemon, Exit};
 
 use super::release::{Release, RunningReleases};
-use super::settings::redact_secrets;
 use crate::check::elf;
 use crate::config::Config;
 use crate::engine::spawn::trial_program;
@@ -62,8 +61,7 @@ impl<'a> ProgramTrial<'a> {
             }
         }
         match refusal_text(&defects) {
-            // Viewers may ask for a dry run.
-            Some(text) => Err(CommandRefusal::new(Exit::RollStopped, redact_secrets(&text))),
+            Some(text) => Err(CommandRefusal::new(Exit::RollStopped, text)),
             None => Ok(()),
         }
     }

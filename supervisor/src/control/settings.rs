@@ -32,14 +32,14 @@ const LOG_LEVEL_DURATION_MAX: Duration = Duration::from_secs(3_600);
 pub(super) fn list_settings(config: &Config) -> pb::SettingsReply {
     let mut defaults: BTreeMap<_, _> = wk_config::Config::default().entries().into_iter().collect();
     let mut settings = Vec::new();
-    for (key, value) in shown_values(&config.settings) {
+    for (key, value) in config.settings.entries() {
         let overridden = config.overridden.get(&key.to_ascii_lowercase());
         settings.push(pb::Setting {
             value,
-            default: defaults.remove(&key).filter(|default| default != "***").unwrap_or_default(),
+            default: defaults.remove(&key).unwrap_or_default(),
             source: config.source_of(&key),
             waits: config.pending_keys.contains(&key),
-            overruled: overridden.map(|value| redact_secrets(value)).unwrap_or_default(),
+            overruled: overridden.cloned().unwrap_or_default(),
             key,
         });
     }
@@ -67,7 +67,7 @@ pub(super) fn pending_changes(
     for (key, instances) in readers {
         pending.push(pb::PendingChange { instances, ..pending_change(config, key, "restart") });
     }
-    match config.reload() {
+    match crate::check::reload(config) {
         Ok(new) => {
             for change in diff(&config.settings, &new.settings) {
                 let needs = if change.effect == Effect::Supervisor { "supervisor" } else { "reload" };
@@ -75,7 +75,7 @@ pub(super) fn pending_changes(
             }
             warnings.extend(new.env_file_problems.iter().map(ToString::to_string));
         }
-        Err(error) => warnings.push(format!("a reload would fail: {}", redact_secrets(&error_chain(&error)))),
+        Err(error) => warnings.push(format!("a reload would fail: {}", error_chain(&error))),
     }
     if config.key_sources.is_empty() && config.refusal_reason.is_some() {
         warnings.push("these are the settings of an earlier supervisor, so their sources are unknown".to_owned());
@@ -84,31 +84,8 @@ pub(super) fn pending_changes(
 }
 
 fn pending_change(config: &Config, key: String, needs: &str) -> pb::PendingChange {
-    let value = shown_values(&config.settings).into_iter().find(|(name, _)| *name == key).unwrap_or_default().1;
+    let value = config.settings.entries().into_iter().find(|(name, _)| *name == key).unwrap_or_default().1;
     pb::PendingChange { value, source: config.source_of(&key), key, needs: needs.into(), instances: Vec::new() }
-}
-
-/// Keys with their values, without secrets. A secret that is not set is empty.
-fn shown_values(settings: &wk_config::Config) -> Vec<(String, String)> {
-    let raw_values = settings.to_map();
-    let mut values = settings.entries();
-    for (key, value) in &mut values {
-        *value = if raw_values.get(key).is_some_and(String::is_empty) { String::new() } else { redact_secrets(value) };
-    }
-    values
-}
-
-/// Hides user, password and query in addresses, because they may be secret. A value may be a list.
-pub(super) fn redact_secrets(value: &str) -> String {
-    value.split(' ').map(redact_address).collect::<Vec<_>>().join(" ")
-}
-
-fn redact_address(text: &str) -> String {
-    let Some((scheme, rest)) = text.split_once("://") else { return text.to_owned() };
-    let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
-    let host = authority.rsplit_once('@').map_or_else(|| authority.to_owned(), |(_, host)| format!("***@{host}"));
-    let path = path.split_once('?').map_or_else(|| path.to_owned(), |(path, _)| format!("{path}?***"));
-    format!("{scheme}://{host}{path}")
 }
 
 /// Log filter for a level. It suppresses the verbose output of third-party libraries.
@@ -195,7 +172,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("wukongim.yaml");
         let text = "mode: release\nconnIdleTime: 5m\nmanagerToken: s3cret\n\
-            webhook:\n  httpAddr: http://u:s3cret@b/hook?token=s3cret\n";
+            webhook:\n  httpAddr: http://u:s3cret@b/s3cret?token=s3cret\n";
         std::fs::write(&file, text).unwrap();
         let env = Env::from_pairs([("WK_CONNIDLETIME", "2m")]);
         let source = ConfigSource { file: Some(file), data: Some(dir.path().to_owned()), ..ConfigSource::default() };
@@ -207,19 +184,11 @@ mod tests {
         };
         assert_eq!(find("mode"), ("release", "debug", "wukongim.yaml:1"));
         assert_eq!(find("managerToken"), ("***", "", "wukongim.yaml:3"));
-        assert_eq!(find("webhook.httpAddr"), ("http://***@b/hook?***", "", "wukongim.yaml:5"));
+        assert_eq!(find("webhook.httpAddr"), ("http://b", "", "wukongim.yaml:5"));
         assert_eq!(find("connIdleTime").2, "environment WK_CONNIDLETIME");
         assert_eq!((find("dataDir").2, find("stress")), ("flag --data", ("false", "false", "")));
         let overruled: Vec<_> = reply.settings.iter().filter(|setting| !setting.overruled.is_empty()).collect();
         assert_eq!((overruled.len(), overruled[0].overruled.as_str()), (1, "wukongim.yaml:2 says 5m"));
         assert!(!format!("{reply:?}").contains("s3cret"));
-    }
-
-    #[test]
-    fn redaction_changes_only_url_secrets() {
-        for text in ["", "a b", "0.0.0.0:5100", "tcp://0.0.0.0:5100", "https://h/p#x http://b"] {
-            assert_eq!(redact_secrets(text), text);
-        }
-        assert_eq!(redact_secrets("a http://u:p@h?x=/@"), "a http://***@h?***");
     }
 }

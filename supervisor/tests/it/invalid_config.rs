@@ -95,53 +95,38 @@ async fn reap_works_despite_invalid_config() {
     assert!(!node.runtime_dir().join("config").exists(), "it holds secrets");
 }
 
-/// Earlier releases accepted these values, so the node starts and ignores them. `check` and `reload` refuse them.
 #[tokio::test]
-async fn start_ignores_implausible_limits_but_reload_refuses() {
-    let low_fd_limit = "supervisor:\n  daemons:\n    gateway:\n      filesMax: 5";
-    let node = NodeBuilder::new(&format!(
-        "connIdleTime: 180\nretention:\n  totalBytes: 50\nworker:\n  push: 2\n{low_fd_limit}"
-    ))
-    .spawn();
+async fn start_check_and_reload_refuse_the_same_mistakes() {
+    let node = NodeBuilder::new("connIdleTime: 90s").spawn();
     wait_ready(&node).await;
-    node.wait_for_output(
-        "warning: retention.totalBytes = \"50\" is ignored: expected a size with its unit: write 50KB, 50MB, 50GB or \
-         50TB",
-    )
-    .await;
-    let status_text = node.wkctl_ok(&["status"]).await;
-    let lists_refusals = |text: &str| {
-        let expected = [
-            "connIdleTime = \"180\" is refused: expected a time with its unit: write 180s or 180m",
-            "retention.totalBytes = \"50\" is refused",
-            "gateway.filesMax = \"5\" is refused: expected at least 64",
-        ];
-        expected.iter().all(|line| text.contains(line))
-    };
-    for key in ["connIdleTime = \"180\"", "retention.totalBytes = \"50\"", "gateway.filesMax = \"5\""] {
-        assert!(status_text.contains(&format!("{key} is ignored")), "{key}: {status_text}");
-    }
-    let reload = node.wkctl(&["reload"]).await;
-    let text = String::from_utf8_lossy(&reload.stderr).into_owned();
-    assert_eq!(reload.status.code(), Some(78), "{reload:?}");
-    assert!(lists_refusals(&text), "{reload:?}");
+    let mistakes = "connIdleTime: 180\nretention: {totalBytes: 50}\nworker: {push: 2}\nmangerToken: SECRET";
+    edit_config(&node, "connIdleTime: 90s", mistakes);
     let mut check = Command::new(env!("CARGO_BIN_EXE_wksupervisor"));
-    let check_output = check.arg("check").arg("--config").arg(node.dir().join("wukongim.yaml")).output().await.unwrap();
-    let text = String::from_utf8_lossy(&check_output.stdout).into_owned();
-    assert_eq!(check_output.status.code(), Some(78), "{text}");
-    assert!(lists_refusals(&text), "{text}");
-    for (invalid, valid) in [
-        ("totalBytes: 50", "totalBytes: 50GB"),
-        ("connIdleTime: 180", "connIdleTime: 180s"),
-        ("filesMax: 5", "filesMax: 500"),
-    ] {
-        edit_config(&node, invalid, valid);
+    check.arg("check").arg("--config").arg(node.dir().join("wukongim.yaml"));
+    let mut outputs = vec![check.output().await.unwrap()];
+    outputs.push(node.wkctl(&["reload", "--dry-run"]).await);
+    outputs.push(node.wkctl(&["reload"]).await);
+    for command in ["config", "status", "events"] {
+        let output = node.wkctl(&[command]).await;
+        assert!(!format!("{output:?}").contains("SECRET"), "{output:?}");
     }
-    let text = node.wkctl_ok(&["reload", "--dry-run"]).await;
-    assert!(text.contains("warning: unknown key: worker.push"), "{text}");
-    assert!(text.contains("did you mean workers.push?"), "{text}");
-    node.wkctl_ok(&["reload"]).await;
-    assert!(node.status().await.left_out.is_empty());
+    // Another folder, because a start next to running daemons would take them over.
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("wukongim.yaml"), format!("rootDir: {}\n{mistakes}", dir.path().display())).unwrap();
+    outputs.push(crate::harness::supervisor_command(dir.path()).output().await.unwrap());
+    for output in outputs {
+        let text = format!("{output:?}");
+        assert_eq!(output.status.code(), Some(78), "{text}");
+        for expected in [
+            "connIdleTime is refused: expected a time with its unit: write 180s",
+            "retention.totalBytes is refused",
+            "did you mean workers.push?",
+            "did you mean managerToken?",
+        ] {
+            assert!(text.contains(expected), "{expected}: {text}");
+        }
+        assert!(!text.contains("SECRET"), "{text}");
+    }
 }
 
 #[tokio::test]

@@ -126,7 +126,7 @@ pub fn open(
     // Invalid keys were already refused when the configuration was read.
     let keys: Vec<Vec<u8>> = config.secret.iter().filter_map(wk_config::signing::decode_key).collect();
     let client = HookClient::new(
-        validate_url("hooks.beforeSend.url", &config.url)?,
+        validate_url("hooks.beforeSend.url", &config.url)?.expose().to_owned(),
         config.timeout,
         &keys,
         metrics.hook_last_response.clone(),

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use wk_config::Secret;
+use wk_config::{Secret, SecretUrl};
 use wk_types::NodeId;
 use wk_types::visitors::Visitors;
 
@@ -44,7 +44,7 @@ pub struct Config {
     /// Webhooks, which send events to backends.
     pub webhook: WebhookConfig,
     /// `datasource.addr`: the backend that lists the system accounts.
-    pub datasource: Option<String>,
+    pub datasource: Option<SecretUrl>,
     /// `datasource.pull`: the kinds of channel data that are fetched from this backend.
     pub datasource_pulls: Vec<wk_config::Pull>,
     /// `hooks.beforeSend`, without its secrets.
@@ -113,7 +113,7 @@ pub struct MonitoringSettings {
     /// `stress`.
     pub stress_on: bool,
     /// `trace.prometheusApiUrl`; empty: no charts.
-    pub prometheus_url: String,
+    pub prometheus_url: SecretUrl,
     /// Folders that the node writes to: `dataDir`, `storage.raftDir` and its logs.
     pub data_dirs: Vec<PathBuf>,
     /// Folder with the programs of plugins.
@@ -130,20 +130,16 @@ pub struct MonitoringSettings {
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// Not an address.
-    #[error("{key} {value:?} is not a host with a port")]
+    #[error("{key} is not a host with a port")]
     InvalidHostPort {
         /// Key.
         key: String,
-        /// Its value.
-        value: String,
     },
     /// Not a URL.
-    #[error("{key} {value:?} is not an http or https URL")]
+    #[error("{key} is not an http or https URL")]
     InvalidUrl {
         /// Key.
         key: String,
-        /// Its value.
-        value: String,
     },
 }
 
@@ -254,11 +250,11 @@ fn cluster_addr(config: &wk_config::Cluster, machine_ip: IpAddr) -> String {
     }
 }
 
-pub fn validate_url(key: &str, value: &str) -> Result<String, ConfigError> {
-    if wk_config::is_http_url(value) {
-        Ok(value.to_owned())
+pub fn validate_url(key: &str, url: &SecretUrl) -> Result<SecretUrl, ConfigError> {
+    if wk_config::is_http_url(url.expose()) {
+        Ok(url.clone())
     } else {
-        Err(ConfigError::InvalidUrl { key: key.to_owned(), value: value.to_owned() })
+        Err(ConfigError::InvalidUrl { key: key.to_owned() })
     }
 }
 

@@ -411,7 +411,7 @@ mod tests {
 
     fn config(data_dir: &Path) -> wk_config::Config {
         let users = ["ann:pwd:*", "guest:guest:[*:r]"].map(Secret::new).to_vec();
-        let auth = wk_config::Auth { users, ..wk_config::Auth::default() };
+        let auth = wk_config::Auth { users };
         wk_config::Config { data_dir: data_dir.display().to_string(), auth, ..wk_config::Config::default() }
     }
 

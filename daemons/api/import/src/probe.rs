@@ -4,7 +4,7 @@
 use reqwest::Url;
 use serde::Deserialize;
 use serde_json::Value;
-use wk_business::infra::text::redact_url;
+use wk_config::SecretUrl;
 use wk_types::{Exit, NodeId};
 
 use super::address::wrong_address_hint;
@@ -33,7 +33,7 @@ pub(super) struct ProbeResult {
 
 /// Checks a server. The error has the exit code of `wkctl` and a text for the operator.
 pub(super) async fn probe(source: &Source, url: &Url, local_node: NodeId) -> Result<ProbeResult, (Exit, String)> {
-    let display_url = redact_url(url.as_str());
+    let display_url = SecretUrl::from(url.as_str());
     let nodes = match source.get::<ListPage<Node>>(&["cluster", "nodes"], &[]).await {
         Ok(nodes) if !nodes.data.is_empty() => nodes.data,
         Ok(_) => return Err((Exit::Usage, format!("{display_url} names no nodes: {}", wrong_address_hint(url)))),
@@ -88,7 +88,7 @@ pub(super) async fn probe(source: &Source, url: &Url, local_node: NodeId) -> Res
 
 fn manager_port_error(url: &Url) -> (Exit, String) {
     let host = url.host_str().unwrap_or("old-server");
-    let display_url = redact_url(url.as_str());
+    let display_url = SecretUrl::from(url.as_str());
     let text = format!(
         "{display_url} has the pages for operators; an import reads the HTTP API, usually on port 5001: wkctl import \
          http://{host}:5001"
@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn error_text_omits_the_url_password() {
         let (_, text) = manager_port_error(&parse("http://ann:hunter2@old:5300").unwrap());
-        assert!(text.starts_with("http://old:5300/ has the pages"), "{text}");
+        assert!(text.starts_with("http://old:5300 has the pages"), "{text}");
         assert!(!text.contains("hunter2"), "{text}");
     }
 

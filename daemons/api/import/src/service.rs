@@ -11,7 +11,6 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status};
-use wk_business::infra::text::redact_url;
 use wk_business::infra::thread_pool::ThreadPool;
 use wk_business::node::owners::Owners;
 use wk_config::{Retention, Secret};
@@ -319,7 +318,7 @@ impl Shared {
         let previous = if is_resume { previous } else { previous.into_next_run() };
         let state = pb::ImportState {
             run: unix_ms_u64(),
-            address: redact_url(url.as_str()),
+            address: wk_config::SecretUrl::from(url.as_str()).to_string(),
             dry_run: request.dry_run,
             warnings: probed.warnings,
             rows: previous.state.rows.clone(),

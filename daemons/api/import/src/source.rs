@@ -12,7 +12,6 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 use wk_backends::limits::WEBHOOK_DIAL_TIMEOUT;
 use wk_backends::webhook::sender;
-use wk_business::infra::text::redact_url;
 use wk_business::limits::INLINE_BODY_BYTES_MAX;
 use wk_config::Secret;
 
@@ -283,7 +282,7 @@ impl Source {
     fn redirect_base(&self, request: &SourceRequest, response: &Response) -> Option<String> {
         let location = request.url.join(response.headers().get(LOCATION)?.to_str().ok()?).ok()?;
         let route = request.url.path().strip_prefix(self.base_url.path().trim_end_matches('/'))?;
-        redact_url(location.as_str()).strip_suffix(route).map(str::to_owned)
+        Some(format!("{}{}", wk_config::SecretUrl::from(location.as_str()), location.path().strip_suffix(route)?))
     }
 
     /// Reads the next page of a list that is sorted newest first. `None`: the list has ended. `position`: end of the

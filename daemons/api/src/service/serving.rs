@@ -68,9 +68,12 @@ pub(super) async fn start(
     let endpoints = webhook_config.endpoints.iter().map(|endpoint| Endpoint::open(endpoint, &components.metrics));
     let endpoints: Vec<_> = endpoints.collect::<Result<_, _>>().or_exit(Exit::BadConfig)?;
     if let Some(url) = &components.config.datasource {
-        let account_sync =
-            SystemAccountSync::new(url, Arc::clone(&components.api.node), components.metrics.datasource_down.clone())
-                .or_exit(Exit::BadConfig)?;
+        let account_sync = SystemAccountSync::new(
+            url.expose(),
+            Arc::clone(&components.api.node),
+            components.metrics.datasource_down.clone(),
+        )
+        .or_exit(Exit::BadConfig)?;
         let stop = running.backends_stop.clone();
         running.backends_tasks.spawn(async move { stop.run_until_cancelled(account_sync.run()).await });
     }

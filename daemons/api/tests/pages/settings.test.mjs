@@ -38,7 +38,7 @@ test('a changed file is detected, previewed and reloaded', async (t) => {
   await reloadUntilVisible(page, page.getByRole('heading', { name: 'Old settings are still in use by' }));
   writeFileSync(file, `${before}connIdleTime: never\n`.replace('connIdleTime: 2m\n', ''));
   await reloadUntilVisible(page, page.getByRole('heading', { name: 'The configuration was refused' }));
-  await page.getByText(/connIdleTime = "never" is refused: expected .* \(wukongim\.yaml:\d+\)/).waitFor();
+  await page.getByText(/connIdleTime is refused: expected .* \(wukongim\.yaml:\d+\)/).waitFor();
   await checkAccessibility(await visit(t, node, '/web/settings'));
   writeFileSync(file, before);
 });

@@ -12,6 +12,7 @@ use tokio::fs;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::TaskTracker;
 use tonic::Status;
+use wk_config::SecretUrl;
 use wk_os::file::ignore_not_found;
 use wk_proto::plugin::v1 as pb;
 use wk_proto::reasons;
@@ -51,7 +52,7 @@ impl ProgramManager {
 
     /// Downloads missing programs from `urls`, and runs all programs in the folder. With `keep_watching` it also runs
     /// programs that are added later. Never returns.
-    pub(crate) async fn run(self: &Arc<Self>, host: Host, socket: String, keep_watching: bool, urls: &[String]) {
+    pub(crate) async fn run(self: &Arc<Self>, host: Host, socket: String, keep_watching: bool, urls: &[SecretUrl]) {
         if let Err(err) = fs::create_dir_all(&self.config.programs_dir).await {
             tracing::error!(folder = %self.config.programs_dir.display(), %err, "cannot create the plugins folder");
         }
@@ -119,10 +120,10 @@ impl ProgramManager {
         is_finished
     }
 
-    async fn download_missing(&self, urls: &[String]) {
+    async fn download_missing(&self, urls: &[SecretUrl]) {
         for url in urls {
             let download = async {
-                let source = ProgramSource::parse(url)?;
+                let source = ProgramSource::parse(url.expose())?;
                 if fs::try_exists(self.config.programs_dir.join(&source.name)).await? {
                     Ok(())
                 } else {
@@ -130,10 +131,9 @@ impl ProgramManager {
                 }
             };
             if let Err(err) = download.await {
-                // Log only the file name, because an address may contain a password.
-                let file = url.split(['?', '#']).next().and_then(|path| path.rsplit('/').next()).unwrap_or_default();
+                let file = ProgramSource::parse(url.expose()).map_or_else(|_| url.to_string(), |source| source.name);
                 tracing::error!(file, %err, "plugin was not installed");
-                self.download_errors.lock().insert(file.to_owned(), format!("it was not installed: {err}"));
+                self.download_errors.lock().insert(file, format!("it was not installed: {err}"));
             }
         }
     }

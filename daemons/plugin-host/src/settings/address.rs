@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 
 use reqwest::Url;
+use wk_config::SecretUrl;
 
 /// Shown to operators instead of a secret.
 pub(super) const MASK: &str = "******";
@@ -39,22 +40,20 @@ pub(super) fn resembles_host(value: &str) -> bool {
     !value.trim().contains(' ') && value.split('.').skip(1).any(|label| label.starts_with(char::is_alphabetic))
 }
 
-/// Masks the user with the password, and each value of the query.
+/// Keeps only scheme, host and port. If the address has more, the mask stands for it.
 pub(super) fn mask_credentials(address: &str) -> String {
-    let (scheme, rest) = address.split_at(address.find("://").map_or(0, |index| index + "://".len()));
-    // In an invalid URL, the password may contain any character.
-    let is_valid = Url::parse(address).is_ok_and(|url| url.has_host());
-    let authority = if is_valid { rest.split(['/', '?', '#']).next().unwrap_or_default() } else { rest };
-    let (user, rest) = match authority.rfind('@') {
-        Some(user_end) if address.contains(':') => (MASK, rest.split_at(user_end).1),
-        _ => ("", rest),
-    };
-    let Some((base, query)) = rest.split_once('?') else { return format!("{scheme}{user}{rest}") };
-    format!("{scheme}{user}{base}?{}", query.split('&').map(mask_query_pair).collect::<Vec<_>>().join("&"))
-}
-
-fn mask_query_pair(pair: &str) -> String {
-    pair.split_once('=').map_or_else(|| MASK.into(), |(name, _)| format!("{name}={MASK}"))
+    // A host name, a port or a mail address.
+    if !address.contains([':', '/', '?']) {
+        return address.to_owned();
+    }
+    let added_scheme = if address.contains("://") { "" } else { "tcp://" };
+    let url = SecretUrl::from(format!("{added_scheme}{}", address.trim())).to_string();
+    match url.strip_prefix(added_scheme).filter(|_| url.contains("://")) {
+        Some(origin) if origin.eq_ignore_ascii_case(address.trim().trim_end_matches('/')) => address.to_owned(),
+        Some(origin) => format!("{origin}/{MASK}"),
+        None if address.parse::<IpAddr>().is_ok() => address.to_owned(),
+        None => MASK.to_owned(),
+    }
 }
 
 #[cfg(test)]
@@ -75,13 +74,15 @@ mod tests {
     }
 
     #[test]
-    fn masks_user_password_and_query() {
+    fn masks_all_but_scheme_host_and_port() {
         for (address, expected) in [
-            ("http://me:PASSWORD@host/v1?key=KEY", "http://*@host/v1?key=*"),
-            ("https://TOKEN@host/@cf/m?TOKEN&mail=a@b", "https://*@host/@cf/m?*&mail=*"),
-            ("http://me:p/a?s@s@host/v1", "http://*@host/v1"),
-            ("me:PASSWORD@host:80", "*@host:80"),
-            ("https://host/v1", "https://host/v1"),
+            ("http://me:PASSWORD@host/v1?key=KEY", "http://host/*"),
+            ("https://host:8443/hooks/KEY", "https://host:8443/*"),
+            ("http://me:p/a?s@s@host/v1", "*"),
+            ("me:PASSWORD@host:80", "host:80/*"),
+            ("https://host/", "https://host/"),
+            ("host:80", "host:80"),
+            ("::1", "::1"),
             ("ann@a.example", "ann@a.example"),
         ] {
             assert_eq!(mask_credentials(address), expected.replace('*', MASK));

@@ -224,8 +224,10 @@ fn spawn_http_server() -> String {
 async fn download_is_verified_and_atomic() {
     let base_url = spawn_http_server();
     let startup_url = format!("{base_url}/first.wkp");
-    let mut fixture =
-        Fixture::start(|config| config.plugin.install = vec![format!("{base_url}/none.wkp"), startup_url]).await;
+    let mut fixture = Fixture::start(|config| {
+        config.plugin.install = vec![format!("{base_url}/none.wkp").into(), startup_url.into()]
+    })
+    .await;
     fixture.wait_until(|plugin| plugin.name == "none.wkp" && plugin.last_error.contains("404")).await;
     // This program ends at once, which does not matter here.
     fixture.wait_until(|plugin| plugin.name == "first.wkp" && plugin.restarts > 0).await;

@@ -9,7 +9,7 @@ pub fn is_http_url(text: &str) -> bool {
 pub fn is_grpc_addr(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
     !host.is_empty()
-        && !host.contains('/')
+        && !host.contains(['/', '@'])
         && port.parse::<u16>().is_ok()
         && format!("http://{text}").parse::<http::Uri>().is_ok()
 }

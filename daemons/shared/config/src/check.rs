@@ -11,10 +11,9 @@ use crate::access;
 use crate::backend_addr::{has_http_scheme, is_grpc_addr, is_http_url};
 use crate::events::{ALL_EVENTS, MSG_NOTIFY};
 use crate::load::KeySources;
-use crate::problem::{Problem, component_for_key};
+use crate::problem::Problem;
 use crate::schema::{CLIENT_PATHS, Cluster, Config, Mode};
-use crate::unused::UNUSED_SCHEMA_KEYS;
-use crate::value::{Network, PeerNode, format_human};
+use crate::value::{Network, PeerNode};
 
 /// Minimum length of a cluster token. A shorter one could be guessed from the proofs that nodes send. Unit: bytes.
 const CLUSTER_TOKEN_BYTES_MIN: usize = 16;
@@ -40,7 +39,7 @@ pub(crate) fn clear_unused_bad_urls(config: &mut Config, warnings: &mut Vec<Stri
         ("agent.webhook.httpAddr", &mut config.agent.webhook_http_addr, has_no_webhook),
         ("datasource.addr", &mut config.datasource.addr, !pulls_data),
     ] {
-        if is_unused && !url.is_empty() && !has_http_scheme(url) {
+        if is_unused && !url.is_empty() && !has_http_scheme(url.expose()) {
             warnings.push(format!("{key} counts as not set: write a whole URL, such as http://backend/path"));
             url.clear();
         }
@@ -49,21 +48,15 @@ pub(crate) fn clear_unused_bad_urls(config: &mut Config, warnings: &mut Vec<Stri
 
 /// Adds every problem and warning.
 pub(crate) fn check(config: &Config, sources: &KeySources, problems: &mut Vec<Problem>, warnings: &mut Vec<String>) {
-    let mut refuse = |key: &str, value: String, allowed: &str| {
+    let mut refuse = |key: &str, allowed: &str| {
         let source = sources.get(&key.to_ascii_lowercase()).cloned().unwrap_or_default();
-        problems.push(Problem {
-            component: component_for_key(key),
-            key: key.to_owned(),
-            value,
-            allowed: allowed.to_owned(),
-            source,
-        });
+        problems.push(Problem::new(key, allowed, source));
     };
     if config.raft.heartbeat * 2 > config.raft.election_min {
-        refuse("raft.heartbeat", format!("{:?}", config.raft.heartbeat), "at most half of raft.electionMin");
+        refuse("raft.heartbeat", "at most half of raft.electionMin");
     }
     if config.raft.election_min >= config.raft.election_max {
-        refuse("raft.electionMin", format!("{:?}", config.raft.election_min), "less than raft.electionMax");
+        refuse("raft.electionMin", "less than raft.electionMax");
     }
     check_certificate(config, &mut refuse);
     check_cluster_tokens(&config.cluster, &mut refuse);
@@ -71,65 +64,51 @@ pub(crate) fn check(config: &Config, sources: &KeySources, problems: &mut Vec<Pr
     check_retention_ages(config, &mut refuse);
     if config.stress && config.token_auth_on {
         let allowed = "false; or tokenAuthOn: false too, if anybody may log in under any name";
-        refuse("stress", "true".into(), allowed);
+        refuse("stress", allowed);
     }
     let secrets = &config.clients.secret;
     if secrets.len() > 2 || secrets.iter().any(|secret| secret.expose().len() < CLIENT_SECRET_BYTES_MIN) {
         refuse(
             "clients.secret",
-            "***".into(),
             "one or two texts of 32 characters or more without spaces or commas, as `openssl rand -hex 32` makes them",
         );
     }
     if secrets.iter().any(|secret| secret.expose() == config.jwt.secret.expose()) {
         refuse(
             "clients.secret",
-            "***".into(),
             "a secret other than jwt.secret: otherwise a user's token would be valid for an operator with the same \
              name",
         );
     }
     if config.limits.parse_ahead_bytes < config.limits.bytes_unsettled {
-        refuse(
-            "limits.parseAheadBytes",
-            config.limits.parse_ahead_bytes.0.to_string(),
-            "at least limits.bytesUnsettled",
-        );
+        refuse("limits.parseAheadBytes", "at least limits.bytesUnsettled");
     }
     if config.limits.outbound_bytes > config.limits.outbound_total_bytes {
-        refuse("limits.outboundBytes", config.limits.outbound_bytes.0.to_string(), "at most limits.outboundTotalBytes");
+        refuse("limits.outboundBytes", "at most limits.outboundTotalBytes");
     }
     for user in &config.auth.users {
         if !is_valid_auth_user(user.expose(), &config.manager_uid) {
-            refuse(
-                "auth.users",
-                "***".into(),
-                "user:password:* or user:password:[resource:rw,...], user not the managerUID",
-            );
+            refuse("auth.users", "user:password:* or user:password:[resource:rw,...], user not the managerUID");
         }
     }
     check_port_conflicts(config, &mut refuse);
     check_clients_port(config, &mut refuse);
     if config.supervisor.runtime_dir.len() > crate::RUNTIME_BASE_BYTES_MAX {
-        refuse(
-            "supervisor.runtimeDir",
-            config.supervisor.runtime_dir.clone(),
-            "a path of at most 60 bytes: socket paths are limited to 107",
-        );
+        refuse("supervisor.runtimeDir", "a path of at most 60 bytes: socket paths are limited to 107");
     }
     let journal = &config.supervisor.journal;
     if !matches!(journal.as_str(), "" | "auto" | "off") && !journal.starts_with('/') {
-        refuse("supervisor.journal", journal.clone(), "auto, off, or the path of a socket");
+        refuse("supervisor.journal", "auto, off, or the path of a socket");
     }
     if !config.datasource.pull.is_empty() && config.datasource.addr.is_empty() {
-        refuse("datasource.pull", "a list".into(), "an empty list, unless datasource.addr is set");
+        refuse("datasource.pull", "an empty list, unless datasource.addr is set");
     }
     check_backend_urls(config, &mut refuse);
-    for invalid in config.proxy_protocol.trusted.iter().filter(|text| text.parse::<Network>().is_err()) {
-        refuse("proxyProtocol.trusted", invalid.clone(), "IP addresses or networks, such as 10.0.0.0/8");
+    if config.proxy_protocol.trusted.iter().any(|text| text.parse::<Network>().is_err()) {
+        refuse("proxyProtocol.trusted", "IP addresses or networks, such as 10.0.0.0/8");
     }
     if let Some(allowed) = endpoints::check_secrets(&config.hooks.before_send.secret) {
-        refuse("hooks.beforeSend.secret", "***".into(), allowed);
+        refuse("hooks.beforeSend.secret", allowed);
     }
     policies::check(config, sources, problems);
     endpoints::check(config, sources, problems);
@@ -138,62 +117,58 @@ pub(crate) fn check(config: &Config, sources: &KeySources, problems: &mut Vec<Pr
 }
 
 /// Refuses an age below an hour, which probably has `m` for months.
-fn check_retention_ages(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
+fn check_retention_ages(config: &Config, refuse: &mut dyn FnMut(&str, &str)) {
     if config.mode == Mode::Test {
         return;
     }
     let by_type = config.retention.types.iter();
     let by_type = by_type.map(|(kind, limits)| (format!("retention.types.{kind}.maxAge"), limits.max_age));
     for (key, age) in by_type.chain([("retention.maxAge".to_owned(), config.retention.max_age)]) {
-        if let Some(age) = age.filter(|age| !age.0.is_zero() && age.0 < RETENTION_MIN) {
-            refuse(&key, format_human(&age.0), "at least 1h; m means minutes, and six months are 180d");
+        if age.is_some_and(|age| !age.0.is_zero() && age.0 < RETENTION_MIN) {
+            refuse(&key, "at least 1h; m means minutes, and six months are 180d");
         }
     }
 }
 
-fn check_cluster_tokens(cluster: &Cluster, refuse: &mut dyn FnMut(&str, String, &str)) {
+fn check_cluster_tokens(cluster: &Cluster, refuse: &mut dyn FnMut(&str, &str)) {
     let tokens = cluster.token.all();
     if tokens.is_empty() && (cluster.is_multi_node() || cluster.listed_nodes().any(|peer| cluster.lacks_id(peer))) {
         let allowed = "the same secret on all nodes (`openssl rand -hex 16`), by which they authenticate each other";
-        refuse("cluster.token", String::new(), allowed);
+        refuse("cluster.token", allowed);
     }
     if tokens.iter().any(|token| token.expose().len() < CLUSTER_TOKEN_BYTES_MIN) {
-        refuse("cluster.token", "***".into(), "16 characters or more, as `openssl rand -hex 16` makes them");
+        refuse("cluster.token", "16 characters or more, as `openssl rand -hex 16` makes them");
     }
     if tokens.len() > 2 {
-        refuse("cluster.token", "***".into(), "one token, or two while it is being changed");
+        refuse("cluster.token", "one token, or two while it is being changed");
     }
 }
 
-fn check_backend_urls(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
+fn check_backend_urls(config: &Config, refuse: &mut dyn FnMut(&str, &str)) {
     let webhook = &config.webhook;
     // COMPAT: if a gRPC address is set, the HTTP address is ignored.
-    let http = if webhook.grpc_addr.is_empty() { webhook.http_addr.as_str() } else { "" };
+    let http = if webhook.grpc_addr.is_empty() { webhook.http_addr.expose() } else { "" };
     for (key, url, allowed) in [
         ("webhook.httpAddr", http, "a URL such as http://backend/webhook"),
-        ("agent.webhook.httpAddr", &config.agent.webhook_http_addr, "a URL such as http://backend/webhook"),
-        ("datasource.addr", &config.datasource.addr, "a URL such as http://backend/datasource"),
-        ("hooks.beforeSend.url", &config.hooks.before_send.url, "a URL such as http://backend/before-send"),
+        ("agent.webhook.httpAddr", config.agent.webhook_http_addr.expose(), "a URL such as http://backend/webhook"),
+        ("datasource.addr", config.datasource.addr.expose(), "a URL such as http://backend/datasource"),
+        ("hooks.beforeSend.url", config.hooks.before_send.url.expose(), "a URL such as http://backend/before-send"),
     ] {
         if !url.is_empty() && !is_http_url(url) {
-            refuse(key, url.to_owned(), allowed);
+            refuse(key, allowed);
         }
     }
     let grpc = &webhook.grpc_addr;
     if !grpc.is_empty() && !is_grpc_addr(grpc) {
-        refuse("webhook.grpcAddr", grpc.clone(), "a host with a port, such as backend:6979");
+        refuse("webhook.grpcAddr", "a host with a port, such as backend:6979");
     }
 }
 
 /// Checks the certificate that all TLS listeners share. It can be configured in the section `tls` or `wssConfig`.
-fn check_certificate(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
+fn check_certificate(config: &Config, refuse: &mut dyn FnMut(&str, &str)) {
     if config.tls_files().0.as_os_str().is_empty() {
-        for (key, addr) in config.tls_listeners() {
-            refuse(
-                key,
-                addr.to_string(),
-                "a certificate for it: tls.certFile and tls.keyFile; or no address, if a proxy handles TLS",
-            );
+        for (key, _) in config.tls_listeners() {
+            refuse(key, "a certificate for it: tls.certFile and tls.keyFile; or no address, if a proxy handles TLS");
         }
     }
     let tls = &config.tls;
@@ -203,17 +178,13 @@ fn check_certificate(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)
         ("wssConfig.keyFile", &legacy.key_file, &tls.key_file),
     ] {
         if !legacy_file.is_empty() && !file.is_empty() && legacy_file != file {
-            refuse(
-                key,
-                legacy_file.clone(),
-                "nothing, or the same file as in tls: wssConfig is the older name of that section",
-            );
+            refuse(key, "nothing, or the same file as in tls: wssConfig is the older name of that section");
         }
     }
 }
 
 /// Checks that no two listeners use the same address. Port 0 never conflicts, because the kernel chooses a free port.
-fn check_port_conflicts(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
+fn check_port_conflicts(config: &Config, refuse: &mut dyn FnMut(&str, &str)) {
     let mut listeners = vec![
         ("addr", config.addr),
         ("wsAddr", config.ws_addr),
@@ -238,25 +209,22 @@ fn check_port_conflicts(config: &Config, refuse: &mut dyn FnMut(&str, String, &s
             addr.port() != 0 && other.port() == addr.port() && same_ip
         });
         if let Some((other, _)) = conflict {
-            refuse(key, addr.to_string(), &format!("a port that {other} does not use"));
+            refuse(key, &format!("a port that {other} does not use"));
         }
     }
 }
 
 /// Checks the port for clients. It requires token checks, because otherwise anybody could read any user's data through
 /// it.
-fn check_clients_port(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
-    if let Some(addr) = config.clients.addr
-        && !config.token_auth_on
-    {
+fn check_clients_port(config: &Config, refuse: &mut dyn FnMut(&str, &str)) {
+    if config.clients.addr.is_some() && !config.token_auth_on {
         refuse(
             "clients.addr",
-            addr.to_string(),
             "tokenAuthOn: true, because this port needs tokens to identify users; or no clients.addr",
         );
     }
-    if let Some(path) = config.clients.deny.iter().find(|path| !CLIENT_PATHS.contains(&path.as_str())) {
-        refuse("clients.deny", path.clone(), &format!("paths of this port: {}", CLIENT_PATHS.join(", ")));
+    if config.clients.deny.iter().any(|path| !CLIENT_PATHS.contains(&path.as_str())) {
+        refuse("clients.deny", &format!("paths of this port: {}", CLIENT_PATHS.join(", ")));
     }
 }
 
@@ -292,13 +260,11 @@ const AUTH_RESOURCES: [&str; 14] = [
     "pluginUserDelete",
 ];
 
-/// Returns the names in an entry of `auth.users` that are not resources.
-fn unknown_resources(user: &str) -> impl Iterator<Item = &str> {
+/// True when an entry of `auth.users` has a name that is not a resource.
+fn has_unknown_resource(user: &str) -> bool {
     let permissions = user.splitn(3, ':').nth(2).unwrap_or_default().trim_matches(['[', ']']);
-    let names = permissions.split(',').map(|entry| entry.split(':').next().unwrap_or_default().trim());
-    names.filter(|name| {
-        !matches!(*name, "" | "*") && !AUTH_RESOURCES.iter().any(|known| known.eq_ignore_ascii_case(name))
-    })
+    let mut names = permissions.split(',').map(|entry| entry.split(':').next().unwrap_or_default().trim());
+    names.any(|name| !matches!(name, "" | "*") && !AUTH_RESOURCES.iter().any(|known| known.eq_ignore_ascii_case(name)))
 }
 
 /// Largest `cluster.slotGroupCount` for several nodes without a warning. Each shard has two raft groups, which
@@ -320,9 +286,6 @@ fn warn_cluster_settings(cluster: &Cluster, warnings: &mut Vec<String>) {
             cluster.channel_replica_count != defaults.channel_replica_count,
             "`wkctl nodes copies` sets how many nodes keep each message; by default all do",
         ),
-        ("role", cluster.role != defaults.role, "every node keeps replicas"),
-        ("reqTimeout", cluster.req_timeout != defaults.req_timeout, "requests between nodes have limits of their own"),
-        ("pongMaxTick", cluster.pong_max_tick != defaults.pong_max_tick, "a node counts as unreachable after 2s"),
     ] {
         if differs {
             warnings.push(format!("no effect: cluster.{key}: {reason}"));
@@ -367,7 +330,7 @@ fn warn_offline_after(config: &Config, warnings: &mut Vec<String>) {
         );
     }
     let retry = &config.message_retry;
-    if after > retry.interval * retry.max_count {
+    if after > retry.interval.saturating_mul(retry.max_count) {
         warnings.push(
             "webhook.offlineAfter is longer than all retries of messageRetry, so it never triggers msg.offline".into(),
         );
@@ -381,23 +344,20 @@ fn warn_invalid_urls(config: &Config, warnings: &mut Vec<String>) {
             warnings.push(format!("alerts.receivers.{number}.url is not a valid URL ({err}), so it gets no alerts"));
         }
     }
-    let prometheus = &config.trace.prometheus_api_url;
+    let prometheus = config.trace.prometheus_api_url.expose();
     if !prometheus.is_empty() && !is_http_url(prometheus) {
         warnings.push("trace.prometheusApiUrl is not a URL such as http://prometheus:9090".into());
     }
 }
 
 fn add_warnings(config: &Config, sources: &KeySources, warnings: &mut Vec<String>) {
-    for name in config.auth.users.iter().flat_map(|user| unknown_resources(user.expose())) {
+    for (number, _) in (1..).zip(&config.auth.users).filter(|(_, user)| has_unknown_resource(user.expose())) {
         warnings.push(format!(
-            "no effect: auth.users: there is no resource {name:?}; there are *, {}",
+            "no effect: auth.users: entry {number} names an unknown resource; there are *, {}",
             AUTH_RESOURCES.join(", ")
         ));
     }
     warn_invalid_urls(config, warnings);
-    for key in UNUSED_SCHEMA_KEYS.iter().filter(|key| sources.contains_key(&key.to_ascii_lowercase())) {
-        warnings.push(format!("no effect: {key}"));
-    }
     if !config.webhook.grpc_addr.is_empty() && !config.webhook.http_addr.is_empty() {
         warnings.push("no effect: webhook.httpAddr: webhook.grpcAddr is set too and gets all events".into());
     }
@@ -405,15 +365,15 @@ fn add_warnings(config: &Config, sources: &KeySources, warnings: &mut Vec<String
     if !config.clients.secret.is_empty() && !config.token_auth_on {
         warnings.push("no effect: clients.secret: without tokenAuthOn, clients log in without a token".into());
     }
-    for event in config.webhook.focus_events.iter().filter(|event| !ALL_EVENTS.contains(&event.as_str())) {
-        warnings.push(format!("webhook.focusEvents: there is no event {event:?}, only {}", ALL_EVENTS.join(", ")));
+    if config.webhook.focus_events.iter().any(|event| !ALL_EVENTS.contains(&event.as_str())) {
+        warnings.push(format!("webhook.focusEvents has an unknown event; there are {}", ALL_EVENTS.join(", ")));
     }
-    for program in config.plugin.install.iter().filter(|url| url.starts_with("http://") && !url.contains("#sha256=")) {
-        let program = program.split('?').next().unwrap_or_default();
-        warnings.push(format!("plugin.install: {program} is downloaded without TLS: use https, or append #sha256=…"));
-    }
-    if config.cluster.slot_count != u32::from(wk_types::BUCKETS) {
-        warnings.push(format!("no effect: cluster.slotCount: there are always {}", wk_types::BUCKETS));
+    for (number, url) in (1..).zip(&config.plugin.install) {
+        if url.expose().starts_with("http://") && !url.expose().contains("#sha256=") {
+            warnings.push(format!(
+                "plugin.install: entry {number} is downloaded from {url} without TLS: use https, or append #sha256=…"
+            ));
+        }
     }
     warn_cluster_settings(&config.cluster, warnings);
     warn_copied_addresses(config, warnings);

@@ -3,13 +3,13 @@
 //! UTF-8 and UTF-16 are detected. Any other encoding must be named in the file. It is not guessed, because the same
 //! bytes are valid text in several encodings.
 
-use encoding_rs::{Encoding, GB18030, UTF_16BE, UTF_16LE, WINDOWS_1252};
+use encoding_rs::{Encoding, UTF_16BE, UTF_16LE};
 
 /// Replaces a byte in an unknown encoding.
 const REPLACEMENT: char = char::REPLACEMENT_CHARACTER;
-/// Most common encodings of Chinese and Western editors. An error message shows an undecodable line in each of them, so
-/// that the user can choose.
-const LIKELY_ENCODINGS: [&Encoding; 2] = [GB18030, WINDOWS_1252];
+/// Remedy for a key or value in an unknown encoding.
+pub(crate) const ENCODING_ADVICE: &str =
+    "save the file as UTF-8, or name its encoding in the first line, such as `# coding: gbk`";
 
 /// A decoded file.
 #[derive(Debug, PartialEq, Eq)]
@@ -61,24 +61,6 @@ pub(crate) fn has_undecodable(text: &str) -> bool {
     text.contains(REPLACEMENT)
 }
 
-/// Returns a message that helps the user to find the encoding of a line (from 1). `is_secret`: the line has a secret.
-pub(crate) fn encoding_advice(bytes: &[u8], line: usize, is_secret: bool) -> String {
-    let advice = "save the file as UTF-8, or name its encoding in the first line, such as `# coding: gbk`";
-    let mut previews = Vec::new();
-    if !is_secret {
-        previews.extend(LIKELY_ENCODINGS.into_iter().filter_map(|encoding| preview_line(encoding, bytes, line)));
-    }
-    match previews.as_slice() {
-        [] => format!("characters that are not UTF-8: {advice}"),
-        list => format!("characters that are not UTF-8: {}; {advice}", list.join(", ")),
-    }
-}
-
-fn preview_line(encoding: &'static Encoding, bytes: &[u8], line: usize) -> Option<String> {
-    let text = normalize_newlines(decode_strict(encoding, bytes)?);
-    Some(format!("`{}` as {}", text.lines().nth(line.saturating_sub(1))?.trim(), encoding.name()))
-}
-
 /// Decodes without replacing or skipping invalid bytes.
 fn decode_strict(encoding: &'static Encoding, bytes: &[u8]) -> Option<String> {
     let (text, had_errors) = encoding.decode_with_bom_removal(bytes);
@@ -108,6 +90,8 @@ fn declared_encoding(bytes: &[u8]) -> Option<&'static Encoding> {
 
 #[cfg(test)]
 mod tests {
+    use encoding_rs::GB18030;
+
     use super::*;
 
     const TEXT: &str = "# 数据\nrootDir: /数据\n";
@@ -158,11 +142,6 @@ mod tests {
         let Ok(Decoded::Lossy(lossy_text)) = decode(&bytes) else { panic!("guessed") };
         assert_eq!(lossy_text.lines().count(), 2);
         assert!(lossy_text.lines().all(has_undecodable));
-        let advice = encoding_advice(&bytes, 2, false);
-        assert!(advice.contains("`rootDir: /数据` as gb18030"), "{advice}");
-        assert!(advice.contains("as windows-1252"), "{advice}");
-        assert!(advice.contains("# coding: gbk"), "{advice}");
-        assert!(!encoding_advice(&bytes, 2, true).contains("rootDir"));
     }
 
     #[test]
@@ -171,7 +150,6 @@ mod tests {
             assert_eq!(text(TEXT.replace('\n', end).as_bytes()), TEXT);
             let bytes = GB18030.encode(&TEXT.replace('\n', end)).0.into_owned();
             assert!(matches!(decode(&bytes), Ok(Decoded::Lossy(lossy_text)) if lossy_text.lines().count() == 2));
-            assert!(encoding_advice(&bytes, 2, false).contains("`rootDir: /数据` as gb18030"));
         }
     }
 

@@ -6,26 +6,51 @@ use std::path::{Path, PathBuf};
 
 /// Prefix of environment variables for keys.
 pub(crate) const ENV_PREFIX: &str = "WK_";
-/// Prefixes of `WK_` variables that are not configuration keys. They are used to launch daemons, for logging, or by
-/// tools and tests.
+/// Variables that are not configuration keys, without [`ENV_PREFIX`]. A trailing `_` stands for all that begin so.
 const NON_CONFIG_VARS: &[&str] = &[
-    "WK_INSTANCE",
-    "WK_LISTEN_",
-    "WK_LAST_END",
-    "WK_RUNTIME",
-    "WK_SLOT",
-    "WK_LOG",
-    "WK_BIN_DIR",
-    "WK_FAULT",
-    "WK_HANDOVER",
-    "WK_REEXEC",
-    "WK_CONFIG",
-    "WK_NODE",
-    "WK_SDK_DIR",
-    "WK_STORM_",
-    "WK_KEEP",
-    "WK_CACHE",
-    "WK_CONTAINER",
+    // For the programs.
+    "BIN_DIR",
+    "CONFIG",
+    "CONFIG_FILE",
+    "CONTAINER",
+    "FAULT",
+    "FAULT_",
+    "HANDOVER",
+    "HANDOVER_FAILED",
+    "IMPORT_TOKEN",
+    "INSTANCE",
+    "LAST_END",
+    "LISTEN_FDNAMES",
+    "LISTEN_FDS",
+    "LOG",
+    "LOG_FORMAT",
+    "NODE",
+    "REEXEC",
+    "RUNTIME",
+    "SLOT",
+    "SLOTS",
+    // For tools and tests.
+    "ADOPT_ROUNDS",
+    "CACHE",
+    "CHROMIUM",
+    "FAULTS",
+    "GATEWAY_ALONE",
+    "GATEWAY_EXCHANGES",
+    "KEEP",
+    "KUBE",
+    "KUBE_",
+    "MODEL_",
+    "PAGES_MANY",
+    "PLUGINS_DIR",
+    "RAFT_CRASH_DIR",
+    "RAFT_TEST_THREADS",
+    "ROLLS",
+    "ROLL_RATE",
+    "SCREENSHOTS",
+    "SDK_DIR",
+    "SIM_SEEDS",
+    "STORM_",
+    "TEST_PANIC",
 ];
 
 /// Environment variables and the working folder. A variable that is not valid UTF-8 is skipped, unless its name begins
@@ -74,9 +99,7 @@ impl Env {
 
     /// True when a variable with this name is meant to set a key. It may be misspelled.
     pub fn is_key_variable(&self, name: &str) -> bool {
-        name.starts_with(ENV_PREFIX)
-            && !NON_CONFIG_VARS.iter().any(|other| name.starts_with(other))
-            && !self.is_service_var(name)
+        name.starts_with(ENV_PREFIX) && !is_listed(NON_CONFIG_VARS, name) && !self.is_service_var(name)
     }
 
     /// Returns the variables that are meant to set keys, ordered by name.
@@ -103,6 +126,12 @@ fn decode_var(name: OsString, value: OsString) -> Option<(String, String)> {
         Err(value) if name.starts_with("WK_") => Some((name, value.to_string_lossy().into_owned())),
         Err(_) => None,
     }
+}
+
+/// True when `list` has the variable. Its entries lack [`ENV_PREFIX`], and one that ends with `_` is a prefix.
+pub(crate) fn is_listed(list: &[&str], var: &str) -> bool {
+    let Some(name) = var.strip_prefix(ENV_PREFIX) else { return false };
+    list.iter().any(|listed| *listed == name || (listed.ends_with('_') && name.starts_with(listed)))
 }
 
 /// Returns the environment variable of a key, or the prefix of the variables for a section.

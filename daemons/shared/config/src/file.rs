@@ -1,13 +1,13 @@
 //! Reads the YAML file into flat keys with their line numbers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_saphyr::{DuplicateKeyPolicy, Spanned};
 
 use crate::encoding;
-use crate::load::is_secret_key;
+use crate::key_hints::printable;
 use crate::problem::{Problem, Source};
 use crate::schema::Config;
 use crate::typos::{self, KeyWords, Typo};
@@ -32,10 +32,12 @@ pub(crate) type Entries = BTreeMap<String, Entry>;
 #[derive(Debug, Default)]
 pub(crate) struct ParsedFile {
     pub(crate) entries: Entries,
+    /// Keys without a value. YAML also reads `{secret:abc}` as such a key.
+    pub(crate) null_entries: Vec<Entry>,
     pub(crate) problems: Vec<Problem>,
     pub(crate) warnings: Vec<String>,
     /// Typos that did not prevent parsing, by line number.
-    pub(crate) typos: BTreeMap<u64, String>,
+    pub(crate) typos: BTreeMap<u64, Typo>,
 }
 
 /// Parses the text of a file. Sections without values are ignored; `null` means "not set".
@@ -43,15 +45,16 @@ pub(crate) fn parse(name: &str, text: &str) -> ParsedFile {
     if text.lines().all(|l| l.trim().is_empty() || l.trim_start().starts_with('#')) {
         return ParsedFile::default();
     }
-    let (typos, corrected) = typos::find(text, || KeyWords::from_keys(Config::all_keys()));
-    let mut flattener = Flattener { name, text, parsed: ParsedFile::default() };
+    let (typos, corrected) = typos::find(text, key_words);
+    let mut flattener = Flattener { name, text, item_lines: BTreeSet::new(), parsed: ParsedFile::default() };
     match parse_yaml(text) {
         // If the whole file is a single text, YAML has not recognised any keys.
         Ok(root) if typos.is_empty() || !matches!(root, YamlNode::Text(_)) => {
             flattener.visit_root(root);
-            flattener.parsed.typos = typos.into_iter().map(|typo| (typo.line, typo.text)).collect();
+            let key_typos = typos.into_iter().filter(|typo| !flattener.item_lines.contains(&typo.line));
+            flattener.parsed.typos = key_typos.map(|typo| (typo.line, typo)).collect();
         }
-        Err((line, message)) if typos.is_empty() => flattener.add_problem("", "", &message, line),
+        Err((line, message)) if typos.is_empty() => flattener.add_problem("", &message, line),
         _ => {
             flattener.report_typos(&typos);
             // Parse the corrected text, to report the remaining problems too.
@@ -59,49 +62,54 @@ pub(crate) fn parse(name: &str, text: &str) -> ParsedFile {
             match parse_yaml(&corrected) {
                 Ok(root) => flattener.visit_root(root),
                 Err((line, _)) if typos.iter().any(|typo| typo.line == line) => {}
-                Err((line, message)) => flattener.add_problem("", "", &message, line),
+                Err((line, message)) => flattener.add_problem("", &message, line),
             }
         }
     }
     flattener.parsed
 }
 
-/// Returns the numbers (from 1) of the lines whose key or value is in an unknown encoding, each with a flag that is
-/// true if the line may contain a secret. Comments in an unknown encoding are ignored.
-pub(crate) fn undecodable_lines(lossy_text: &str) -> BTreeMap<usize, bool> {
+/// Returns the lines whose key or value is in an unknown encoding: their number (from 1), and a description. Comments
+/// in an unknown encoding are ignored.
+pub(crate) fn undecodable_lines(lossy_text: &str) -> BTreeMap<u64, String> {
     let parsed = parse("", lossy_text);
-    let lines = (1_usize..).zip(lossy_text.lines()).filter(|(_, line)| encoding::has_undecodable(line));
-    if parsed.problems.is_empty() {
-        let mut found = BTreeMap::new();
-        for entry in parsed.entries.values() {
-            let is_undecodable =
-                encoding::has_undecodable(&entry.key) || encoding::has_undecodable(&entry.raw.to_text());
-            // Items of a list are in their own lines below the key.
-            if is_undecodable
-                && let Some((line_number, _)) = lines.clone().find(|(number, _)| *number as u64 >= entry.line)
-            {
-                found.insert(line_number, is_secret_key(&entry.key));
-            }
-        }
-        return found;
+    let lines = (1_u64..).zip(lossy_text.lines()).filter(|(_, line)| encoding::has_undecodable(line));
+    let describe = |(number, line): (u64, &str)| {
+        (number, format!("characters that are not UTF-8{}: {}", at_key(line), encoding::ENCODING_ADVICE))
+    };
+    if !parsed.problems.is_empty() {
+        return lines.filter(|(_, line)| !line.trim_start().starts_with('#')).map(describe).collect();
     }
-    let uncommented =
-        lines.map(|(line_number, line)| (line_number, line.trim_start())).filter(|(_, line)| !line.starts_with('#'));
-    uncommented.map(|(line_number, line)| (line_number, may_be_secret(line))).collect()
+    let is_undecodable =
+        |entry: &&Entry| encoding::has_undecodable(&entry.key) || encoding::has_undecodable(&entry.raw.to_text());
+    // Items of a list are in their own lines below the key.
+    let first_line = |entry: &Entry| lines.clone().find(|(number, _)| *number >= entry.line);
+    parsed.entries.values().filter(is_undecodable).filter_map(first_line).map(describe).collect()
 }
 
 /// Parses YAML. Keys may occur twice, so that both lines can be reported. An error has its line and a description.
+/// The message of the parser is not used, because it may quote the file.
 fn parse_yaml(text: &str) -> Result<YamlNode, (u64, String)> {
     let options = serde_saphyr::options! { duplicate_keys: DuplicateKeyPolicy::PassThrough };
     serde_saphyr::from_str_with_options::<Spanned<YamlNode>>(text, options).map(|root| root.value).map_err(|err| {
-        let message = err.to_string();
-        let line_number = err.location().map_or(1, |l| l.line());
-        let message = message.lines().next().unwrap_or_default();
+        let line_number = err.location().map_or(1, |location| location.line());
         let line =
             (1..).zip(text.lines()).find(|(number, _)| *number == line_number).map_or("", |(_, line)| line.trim());
-        let excerpt = if line.is_empty() || may_be_secret(line) { String::new() } else { format!(" in `{line}`") };
-        (line_number, format!("not valid YAML: {message}{excerpt}; {}", advice(line)))
+        let advice = match err.without_snippet() {
+            serde_saphyr::Error::MultipleDocuments { .. } => "remove the `---` that begins a second document",
+            _ => advice(line),
+        };
+        (line_number, format!("not valid YAML{}: {advice}", at_key(line)))
     })
+}
+
+fn key_words() -> KeyWords {
+    KeyWords::from_keys(Config::all_keys())
+}
+
+/// Names the key of a line for a message. Empty: the line does not begin with a known key.
+fn at_key(line: &str) -> String {
+    key_words().key_in(line).map(|key| format!(" at the key {key}")).unwrap_or_default()
 }
 
 /// Returns advice that usually helps with such a line.
@@ -111,21 +119,17 @@ fn advice(line: &str) -> &'static str {
         Some('"') if value.contains('\\') => "put the value in single quotes, where a backslash has no special meaning",
         Some('"' | '\'') => "end the value with the quote that it begins with",
         Some('@' | '`' | '%' | '&' | '*' | '!' | '|' | '>' | ',') => "put the value in quotes",
+        Some('{' | '[') => "close each bracket once, and put a value with a comma, a colon or a # in quotes",
         _ => "begin all keys of a section in the same column, and put a value with a colon or a # in quotes",
     }
-}
-
-/// True when a line may contain a secret. A list item may be a password, because its key is in another line.
-fn may_be_secret(line: &str) -> bool {
-    line.split(|c: char| !c.is_ascii_alphanumeric())
-        .next()
-        .is_none_or(|key| key.is_empty() || is_secret_key(key) || key == "users")
 }
 
 struct Flattener<'a> {
     name: &'a str,
     /// The whole file, from which scalars are taken exactly as written.
     text: &'a str,
+    /// Lines with items of lists. An item such as `TOKEN=abc` is no key with a typo.
+    item_lines: BTreeSet<u64>,
     parsed: ParsedFile,
 }
 
@@ -134,13 +138,13 @@ impl Flattener<'_> {
         match root {
             YamlNode::Map(pairs) => self.visit_section("", pairs),
             YamlNode::Null => {}
-            _ => self.add_problem("", "", "the file must be a list of keys", 1),
+            _ => self.add_problem("", "the file must be a list of keys", 1),
         }
     }
 
     fn report_typos(&mut self, typos: &[Typo]) {
         for typo in typos {
-            self.add_problem("", "", &typo.text, typo.line);
+            self.add_problem("", &typo.text, typo.line);
         }
     }
 
@@ -151,7 +155,7 @@ impl Flattener<'_> {
         for (key, yaml_node) in pairs {
             let line = key.referenced.line();
             let Some(name) = self.scalar_text(&key) else {
-                self.add_problem(prefix, "a list or section", "one word as a key", line);
+                self.add_problem(prefix, "one word as a key", line);
                 continue;
             };
             let path = if prefix.is_empty() { name } else { format!("{prefix}.{name}") };
@@ -159,7 +163,11 @@ impl Flattener<'_> {
                 empty_section.take().filter(|(_, last_line)| last_line + 1 == line).map(|(section, _)| section);
             empty_section = empty_section_above.clone().map(|section| (section, line));
             match &yaml_node.value {
-                YamlNode::Null => empty_section = Some(((path, line), line)),
+                YamlNode::Null => {
+                    let raw = RawValue::Text(String::new());
+                    self.parsed.null_entries.push(Entry { key: path.clone(), raw, line, empty_section_above: None });
+                    empty_section = Some(((path, line), line));
+                }
                 YamlNode::Text(_) | YamlNode::Typed(_) => {
                     let text = self.scalar_text(&yaml_node).unwrap_or_default();
                     self.add_entry(path, RawValue::Text(text), line, empty_section_above);
@@ -170,13 +178,17 @@ impl Flattener<'_> {
                     }
                 }
                 YamlNode::List(nodes) => match nodes.iter().map(|n| self.scalar_text(n)).collect() {
-                    Some(items) => self.add_entry(path, RawValue::List(items), line, empty_section_above),
-                    None => self.add_problem(&path, "a nested list", "a list of plain values", line),
+                    Some(items) => {
+                        self.note_item_lines(nodes);
+                        self.add_entry(path, RawValue::List(items), line, empty_section_above);
+                    }
+                    None => self.add_problem(&path, "a list of plain values", line),
                 },
                 YamlNode::Map(_) => {
                     if let Some(first_line) = sections.insert(path.to_ascii_lowercase(), line) {
                         let text = format!(
-                            "{path} occurs twice, in lines {first_line} and {line} of {}: both are used; merge them",
+                            "{} occurs twice, in lines {first_line} and {line} of {}: both are used; merge them",
+                            printable(&path),
                             self.name
                         );
                         self.parsed.warnings.push(text);
@@ -195,8 +207,15 @@ impl Flattener<'_> {
             let line = yaml_node.referenced.line();
             match yaml_node.value {
                 YamlNode::Map(pairs) => self.visit_section(&format!("{path}.{item_number}"), pairs),
-                _ => self.add_problem(path, "a value among sections", "items that all have keys: `- name: …`", line),
+                _ => self.add_problem(path, "items that all have keys: `- name: …`", line),
             }
+        }
+    }
+
+    fn note_item_lines(&mut self, items: &[Spanned<YamlNode>]) {
+        for item in items {
+            let line_count = self.source_text(item).map_or(1, |text| text.lines().count());
+            self.item_lines.extend((item.referenced.line()..).take(line_count));
         }
     }
 
@@ -221,23 +240,17 @@ impl Flattener<'_> {
         if let Some(first) = self.parsed.entries.get(&lower) {
             let text = match first.key == key {
                 true => format!("each key once; it is in line {} as well", first.line),
-                false => format!("one spelling of a key; {} is in line {}", first.key, first.line),
+                false => format!("one spelling of a key; {} is in line {}", printable(&first.key), first.line),
             };
-            let value = if is_secret_key(&key) { "***".to_owned() } else { raw.to_text() };
-            self.add_problem(&key, &value, &text, line);
+            self.add_problem(&key, &text, line);
             return;
         }
         self.parsed.entries.insert(lower, Entry { key, raw, line, empty_section_above });
     }
 
-    fn add_problem(&mut self, key: &str, value: &str, allowed: &str, line: u64) {
-        self.parsed.problems.push(Problem {
-            component: crate::problem::component_for_key(key),
-            key: key.to_owned(),
-            value: value.to_owned(),
-            allowed: allowed.to_owned(),
-            source: Source::File(format!("{}:{line}", self.name)),
-        });
+    fn add_problem(&mut self, key: &str, allowed: &str, line: u64) {
+        let source = Source::File(format!("{}:{line}", self.name));
+        self.parsed.problems.push(Problem::new(&printable(key), allowed, source));
     }
 }
 

@@ -22,6 +22,11 @@ impl Env {
     }
 }
 
+/// True when the name has the form of a variable for a Service, whether or not that Service is known.
+pub(crate) fn resembles_service_var(var: &str) -> bool {
+    var.ends_with(SERVICE_HOST_SUFFIX) || var.ends_with("_PORT") || var.contains("_PORT_")
+}
+
 #[cfg(test)]
 mod tests {
     use crate::{Env, Inputs, load};
@@ -37,18 +42,11 @@ mod tests {
         let vars: Vec<_> = names.split(' ').map(|name| (name, "10.96.0.7")).collect();
         assert_eq!(warnings(&vars), warnings(&[]));
         assert!(warnings(&[("WK_PORT", "5001")]).contains("no effect: environment WK_PORT"), "there is no Service");
-        assert!(warnings(&[&vars[..], &[("WK_MANAGER_TOKEN", "x")]].concat()).contains("WK_MANAGER_TOKEN"));
-    }
-
-    #[test]
-    fn open_ports_cause_warnings_in_a_pod() {
-        let container = ("WK_CONTAINER", "1");
-        let pod = ("KUBERNETES_SERVICE_HOST", "10.96.0.1");
-        let warns = |vars: &[(&str, &str)]| warnings(vars).matches("managerToken is empty").count();
-        assert_eq!([warns(&[container, pod]), warns(&[container]), warns(&[pod])], [1, 0, 0]);
-        assert_eq!(warns(&[container, pod, ("WK_MANAGERTOKEN", "secret")]), 0);
-        assert_eq!(warns(&[container, pod, ("WK_HTTPADDR", "0.0.0.0:5001")]), 1);
-        assert!(warnings(&[container, pod]).contains("chat demo"));
-        assert!(!warnings(&[container]).contains("chat demo"));
+        for name in names.split(' ').chain(["WK_MQTT_PORT", "WK_MANAGERTOKEN_PORT_1_TCP"]) {
+            let env = Env::from_pairs([(name, "1")]);
+            assert!(load(&Inputs { env, strict: true, ..Inputs::default() }).is_ok(), "{name}");
+        }
+        let env = Env::from_pairs([&vars[..], &[("WK_MANAGER_TOKEN", "x")]].concat());
+        assert!(load(&Inputs { env, ..Inputs::default() }).is_err());
     }
 }

@@ -4,8 +4,9 @@
 //! (`configuration.md`), with additional sections. The supervisor loads the configuration once and passes
 //! the resolved [`Config`] to every daemon as JSON. A daemon without a supervisor loads it in the same way.
 //!
-//! Only these functions do I/O: [`Env::from_process`], [`load_file`], [`load()`] for secrets in files, and those that
-//! read the state of the machine, such as [`machine_ip`] and [`runtime_dir`].
+//! Only these functions do I/O: [`Env::from_process`], [`load_file`], [`load()`] for secrets in files, those for
+//! the file of a [`ProtectionRecord`], and those that read the state of the machine, such as
+//! [`machine_ip`] and [`runtime_dir`].
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
@@ -28,6 +29,7 @@ mod paths;
 mod plausibility;
 mod pool_ranges;
 mod problem;
+mod protections;
 #[cfg(test)]
 mod reference;
 mod reload;
@@ -39,6 +41,7 @@ mod shared_settings;
 pub mod signing;
 mod typos;
 mod unused;
+mod v3_variables;
 mod value;
 
 pub use backend_addr::{is_grpc_addr, is_http_url};
@@ -46,6 +49,7 @@ pub use env::Env;
 pub use load::{Inputs, JsonError, LoadedConfig, load, load_file};
 pub use machine::{local_ip_for, machine_ip};
 pub use problem::{ConfigError, Problem, Source};
+pub use protections::{MissingKeys, ProtectionError, ProtectionRecord, ProtectionSettings, check_upgrade};
 pub use reload::{Effect, Reload};
 pub use relocate::relocate;
 pub use runtime::{
@@ -56,5 +60,5 @@ pub use schema::*;
 pub use shared_settings::differing_settings;
 pub use value::{
     ByteSize, ClusterTokens, HostPort, KeepZero, ListenAddr, LogLevel, Network, NodeIdSetting, Orphans,
-    ParseNetworkError, PeerNode, PoolSize, Restart, Role, Secret,
+    ParseNetworkError, PeerNode, PoolSize, Restart, Secret, SecretUrl,
 };

@@ -8,15 +8,18 @@ use std::path::Path;
 
 use crate::encoding::Decoded;
 use crate::env::{ENV_PREFIX, Env, env_var_name};
-use crate::file::{self, Entries};
-use crate::problem::{ConfigError, Problem, Source, component_for_key};
+use crate::file::{self, Entries, Entry};
+use crate::problem::{ConfigError, Problem, Source};
 use crate::reload::Reload;
 use crate::schema::Config;
 use crate::section::{Constraint, KeyVisitor, Section, item_number};
-use crate::unused::{is_in_new_section, is_original_only, is_unused};
-use crate::value::{ITEM_TERMINATOR, RawValue, Value, format_human};
+use crate::typos::Typo;
+use crate::unused::is_original_only;
+use crate::value::{HIDDEN, ITEM_TERMINATOR, RawValue, Value, format_human};
 use crate::{check, encoding, paths, secret_file};
-use crate::{key_hints, plausibility, pool_ranges};
+use crate::{plausibility, pool_ranges};
+
+mod unknown;
 
 /// Maximum size of the file. Unit: bytes.
 pub(crate) const FILE_BYTES_MAX: usize = 1 << 20;
@@ -30,7 +33,7 @@ pub struct Inputs<'a> {
     pub env: Env,
     /// Keys from the command line, which have the highest priority: (key, value, flag as typed).
     pub flags: &'a [(&'a str, String, &'a str)],
-    /// True: unknown keys are errors.
+    /// True: all unknown keys and variables are errors, not only those that are close to a real one.
     pub strict: bool,
     /// Keys to treat as not set, in all sources. This allows loading a refused configuration without its invalid keys.
     pub ignored_keys: &'a [String],
@@ -47,11 +50,8 @@ pub struct LoadedConfig {
     pub sources: BTreeMap<String, Source>,
     /// Keys, in lower case, to which the file gives an empty text or list. They keep their defaults.
     pub empty_keys: BTreeSet<String>,
-    /// Values that are probably mistakes, such as a time without a unit. A start ignores them with a warning
-    /// ([`Problem::to_ignored_warning`]). `check` and `reload` refuse them.
-    pub ignored_values: Vec<Problem>,
     /// Overridden values, by key in lower case. Each text names the source with the next lower priority and its value:
-    /// `wukongim.yaml:1 says /data`.
+    /// `wukongim.yaml:1 says /data`. A secret or URL is `***`.
     pub overridden: BTreeMap<String, String>,
 }
 
@@ -75,12 +75,8 @@ pub fn load_file(path: Option<&Path>, ignore_missing: bool, inputs: &Inputs<'_>)
         Ok(Decoded::Lossy(lossy_text)) => {
             let lines = file::undecodable_lines(&lossy_text);
             if !lines.is_empty() {
-                let mut problems = Vec::new();
-                for (line, is_secret) in lines {
-                    let advice = encoding::encoding_advice(&bytes, line, is_secret);
-                    problems.push(file_problem(&format!("{file_name}:{line}"), &advice));
-                }
-                return Err(ConfigError { problems });
+                let problems = lines.iter().map(|(line, text)| file_problem(&format!("{file_name}:{line}"), text));
+                return Err(ConfigError { problems: problems.collect() });
             }
             lossy_text
         }
@@ -102,10 +98,12 @@ pub(crate) fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
 /// [`ConfigError`] with every problem.
 pub fn load(inputs: &Inputs<'_>) -> Result<LoadedConfig, ConfigError> {
     let mut loader = Loader { env: inputs.env.clone(), ..Loader::default() };
+    let mut null_entries = Vec::new();
     if let Some((name, text)) = inputs.file {
         name.clone_into(&mut loader.file_name);
         let parsed = file::parse(name, text);
         loader.entries = parsed.entries;
+        null_entries = parsed.null_entries;
         loader.problems = parsed.problems;
         loader.warnings = parsed.warnings;
         loader.typos = parsed.typos;
@@ -121,8 +119,7 @@ pub fn load(inputs: &Inputs<'_>) -> Result<LoadedConfig, ConfigError> {
         inputs.flags.iter().map(|(k, v, f)| (k.to_ascii_lowercase(), (v.clone(), (*f).to_owned()))).collect();
     let mut config = Config::default();
     config.walk(&mut loader);
-    loader.report_unknown_keys(inputs.strict);
-    loader.report_remaining_typos(inputs.strict);
+    loader.report_unknown(&null_entries, inputs.strict);
     let is_from_original = loader.entries.keys().any(|key| is_original_only(key));
     paths::resolve(&mut config, &inputs.env, &loader.sources, is_from_original, &mut loader.warnings);
     pool_ranges::resolve(&mut config.workers, &mut loader.sources, &mut loader.problems, &mut loader.warnings);
@@ -134,10 +131,9 @@ pub fn load(inputs: &Inputs<'_>) -> Result<LoadedConfig, ConfigError> {
     if loader.problems.is_empty() {
         let empty_entries = loader.entries.iter().filter(|(_, entry)| entry.raw.to_text().is_empty());
         let empty_keys = empty_entries.map(|(key, _)| key.clone()).collect();
-        let Loader { warnings, sources, ignored_values, overridden, .. } = loader;
-        Ok(LoadedConfig { config, warnings, sources, empty_keys, ignored_values, overridden })
+        let Loader { warnings, sources, overridden, .. } = loader;
+        Ok(LoadedConfig { config, warnings, sources, empty_keys, overridden })
     } else {
-        loader.problems.append(&mut loader.ignored_values);
         Err(ConfigError { problems: loader.problems })
     }
 }
@@ -147,13 +143,7 @@ fn file_error(source: &str, text: &str) -> ConfigError {
 }
 
 fn file_problem(source: &str, text: &str) -> Problem {
-    Problem {
-        component: "config",
-        key: String::new(),
-        value: String::new(),
-        allowed: text.to_owned(),
-        source: Source::File(source.to_owned()),
-    }
+    Problem::new("", text, Source::File(source.to_owned()))
 }
 
 /// Keys that were set, in lower case, with their source.
@@ -165,7 +155,7 @@ struct Loader {
     file_name: String,
     entries: Entries,
     /// Typos by line number. A typo is removed from here once it has been added to a problem or warning about its line.
-    typos: BTreeMap<u64, String>,
+    typos: BTreeMap<u64, Typo>,
     /// Environment variables that may be keys: name and value.
     vars: Vec<(String, String)>,
     /// The whole environment.
@@ -183,8 +173,6 @@ struct Loader {
     current_values: BTreeMap<String, String>,
     overridden: BTreeMap<String, String>,
     problems: Vec<Problem>,
-    /// See [`LoadedConfig::ignored_values`].
-    ignored_values: Vec<Problem>,
     warnings: Vec<String>,
 }
 
@@ -210,13 +198,15 @@ impl KeyVisitor for Loader {
             if let Some(problem) = self.problems.get_mut(problem_count)
                 && let Some(typo) = self.typos.remove(&line)
             {
-                problem.allowed.push_str(&format!("; {typo}"));
+                problem.allowed.push_str(&format!("; {}", typo.text));
+            } else if target.secret_kind().is_some() && self.typos.get(&line).is_some_and(|typo| typo.is_valid_secret) {
+                self.typos.remove(&line);
             }
         }
         if let Some((var, text)) = self.vars.iter().find(|(var, _)| is_env_var_for(var, &path)).cloned() {
             let source = Source::Env(var);
             if encoding::has_undecodable(&text) {
-                self.problems.push(problem(&path, &RawValue::Text(text), "a value in UTF-8".to_owned(), source));
+                self.problems.push(Problem::new(&path, "a value in UTF-8", source));
             } else {
                 self.set(&path, &RawValue::Text(text), source, target, constraint);
             }
@@ -256,7 +246,7 @@ impl Loader {
         constraint: Option<&dyn Constraint>,
     ) {
         if let Some(allowed) = plausibility::mistake_advice(path, raw, target, constraint) {
-            self.ignored_values.push(problem(path, raw, allowed, source));
+            self.problems.push(Problem::new(path, allowed, source));
             return;
         }
         // The types read a bare 0 as "not set", like the original. It is a value wherever the range includes it.
@@ -271,7 +261,7 @@ impl Loader {
             },
             Err(allowed) => allowed,
         };
-        self.problems.push(problem(path, raw, allowed, source));
+        self.problems.push(Problem::new(path, allowed, source));
     }
 
     /// Sets a secret from the file that the variable `file_var` names, if it is set.
@@ -287,78 +277,35 @@ impl Loader {
         let source = Source::Env(file_var);
         match secret {
             Ok(raw) => self.set(path, &raw, source, target, None),
-            Err(allowed) => self.problems.push(problem(path, &RawValue::Text("***".into()), allowed, source)),
+            Err(allowed) => self.problems.push(Problem::new(path, allowed, source)),
         }
     }
 
     /// Records the value of a key. It is used unless a later source overrides it.
     fn record(&mut self, path: &str, target: &dyn Value, source: Source) {
-        // An invalid value from a lower source no longer matters.
-        self.ignored_values.retain(|problem| problem.key != path);
         let key = path.to_ascii_lowercase();
         let value = target.show();
         let previous =
             self.sources.insert(key.clone(), source).zip(self.current_values.insert(key.clone(), value.clone()));
         if let Some((source, other)) = previous.filter(|(_, other)| *other != value) {
-            let shown = if target.is_secret() { "***" } else { &other };
+            let shown = if target.secret_kind().is_some() { HIDDEN } else { &other };
             self.overridden.insert(key, format!("{source} says {shown}"));
         }
     }
 
     /// Reports keys of the file and environment variables that belong to no field.
-    fn report_unknown_keys(&mut self, strict: bool) {
-        for (lower, entry) in &self.entries {
-            if self.ignored_keys.contains(lower) {
-                continue;
-            }
-            if let Some(documented_key) = self.known_keys.get(lower) {
-                if let Some((section, line)) = &entry.empty_section_above
-                    && key_hints::is_missing_indent(entry, &self.known_keys)
-                {
-                    let source = format!("{}:{}", self.file_name, entry.line);
-                    let text = format!(
-                        "{documented_key} ({source}) follows {section} in line {line} but is not in it: indent it if \
-                         it belongs there"
-                    );
-                    self.warnings.push(text);
-                }
-                continue;
-            }
-            if is_unused(lower) {
-                self.warnings.push(format!("no effect: {}", entry.key));
-                continue;
-            }
-            let source = format!("{}:{}", self.file_name, entry.line);
-            let hint = match self.typos.remove(&entry.line) {
-                Some(typo) => format!(": {typo}"),
-                None => key_hints::unknown_key_hint(entry, &self.known_keys),
-            };
-            if strict || is_in_new_section(lower) {
-                let allowed = format!("a known key{hint}");
-                let value = entry.raw.to_text();
-                self.problems.push(Problem {
-                    component: component_for_key(&entry.key),
-                    key: entry.key.clone(),
-                    value,
-                    allowed,
-                    source: Source::File(source),
-                });
-            } else {
-                self.warnings.push(format!("unknown key: {} ({source}){hint}", entry.key));
-            }
-        }
-        for (name, _) in self.env.key_variables() {
-            let is_key = self.known_keys.values().any(|key| is_env_var_for(name, key));
-            if !is_key && !self.secret_file_vars.contains(name) {
-                self.warnings.push(format!("no effect: environment {name}"));
-            }
-        }
+    fn report_unknown(&mut self, null_entries: &[Entry], strict: bool) {
+        let mut reporter = unknown::Reporter {
+            file_name: &self.file_name,
+            known_keys: &self.known_keys,
+            strict,
+            problems: &mut self.problems,
+            warnings: &mut self.warnings,
+        };
+        let entries: Vec<&Entry> = self.entries.values().chain(null_entries).collect();
+        reporter.report_keys(&entries, std::mem::take(&mut self.typos));
+        reporter.report_variables(&self.env, &self.secret_file_vars);
     }
-}
-
-fn problem(path: &str, raw: &RawValue, allowed: String, source: Source) -> Problem {
-    let value = if is_secret_key(path) { "***".to_owned() } else { raw.to_text() };
-    Problem { component: component_for_key(path), key: path.to_owned(), value, allowed, source }
 }
 
 fn join_key(prefix: &[String], key: &str) -> String {
@@ -370,40 +317,16 @@ fn join_key(prefix: &[String], key: &str) -> String {
     path
 }
 
-impl Loader {
-    /// Reports the typos that no other message has mentioned. They are in values that were accepted, or in lines that
-    /// YAML joined to another line.
-    fn report_remaining_typos(&mut self, strict: bool) {
-        for (line, typo) in std::mem::take(&mut self.typos) {
-            let source = format!("{}:{line}", self.file_name);
-            if strict {
-                self.problems.push(file_problem(&source, &typo));
-            } else {
-                self.warnings.push(format!("{typo} ({source})"));
-            }
-        }
-    }
-}
-
 /// True when the environment variable belongs to the key: `WK_CLUSTER_NODEID` to `cluster.nodeId`.
 fn is_env_var_for(var: &str, key: &str) -> bool {
     var == env_var_name(key)
 }
 
-/// True for keys whose values are hidden, even if they are invalid.
-pub(crate) fn is_secret_key(path: &str) -> bool {
-    let lower = path.to_ascii_lowercase();
-    let is_receiver = lower.starts_with("alerts.receivers") && lower.ends_with("url");
-    is_receiver
-        || ["token", "secret", "auth.users", "password", "plugin.env"].iter().any(|part| lower.contains(part))
-            && lower != "tokenauthon"
-}
-
-/// Collects (key, text, is secret, reload) for every field.
+/// Collects (key, text, reload) for every field.
 struct Dumper {
     format: fn(&dyn Value) -> String,
     prefix: Vec<String>,
-    entries: Vec<(String, String, bool, Reload)>,
+    entries: Vec<(String, String, Reload)>,
 }
 
 impl KeyVisitor for Dumper {
@@ -414,12 +337,7 @@ impl KeyVisitor for Dumper {
         target: &mut dyn Value,
         _constraint: Option<&dyn Constraint>,
     ) {
-        self.entries.push((
-            join_key(&self.prefix, key),
-            (self.format)(target),
-            target.is_secret(),
-            reload.within(&self.prefix),
-        ));
+        self.entries.push((join_key(&self.prefix, key), (self.format)(target), reload.within(&self.prefix)));
     }
 
     fn enter(&mut self, section: &str) {
@@ -480,20 +398,15 @@ pub enum JsonError {
 }
 
 impl Config {
-    /// Returns (key, value) of every field in the order of the schema, with secrets as `***`. This is the effective
-    /// configuration for operators.
+    /// Returns (key, value) of every field in the order of the schema, with secrets as `***` and URLs as their
+    /// scheme, host and port. This is the effective configuration for operators.
     #[must_use]
     pub fn entries(&self) -> Vec<(String, String)> {
-        let mut entries = Vec::new();
-        for (key, value, is_secret, _) in self.dump(format_human) {
-            let shown = if is_secret {
-                "***".to_owned()
-            } else {
-                value.trim_end_matches(ITEM_TERMINATOR).replace(ITEM_TERMINATOR, " ")
-            };
-            entries.push((key, shown));
-        }
-        entries
+        let entries = self.dump(|value| {
+            let text = value.redacted().unwrap_or_else(|| format_human(value));
+            text.trim_end_matches(ITEM_TERMINATOR).replace(ITEM_TERMINATOR, " ")
+        });
+        entries.into_iter().map(|(key, text, _)| (key, text)).collect()
     }
 
     /// Returns the whole configuration as JSON, including secrets, for the sealed descriptor `config`.
@@ -532,11 +445,14 @@ impl Config {
     pub fn from_json_lenient(text: &str) -> Result<(Self, Vec<String>), JsonError> {
         let mut restorer = Restorer { prefix: Vec::new(), values: serde_json::from_str(text)?, refused: Vec::new() };
         let mut config = Self::default();
+        // UNTIL 0.9: a supervisor of 0.7 passes an empty text if the key is not set, and then admits visitors.
+        config.customer_service.visitors_on =
+            restorer.values.get("customerService.visitorsOn").is_some_and(String::is_empty);
         config.walk(&mut restorer);
         Ok((config, restorer.refused))
     }
 
-    fn dump(&self, format: fn(&dyn Value) -> String) -> Vec<(String, String, bool, Reload)> {
+    fn dump(&self, format: fn(&dyn Value) -> String) -> Vec<(String, String, Reload)> {
         let mut dumper = Dumper { format, prefix: Vec::new(), entries: Vec::new() };
         self.clone().walk(&mut dumper);
         dumper.entries

@@ -33,10 +33,18 @@ pub(crate) fn resolve(
     if let Some(logs) = absolute_path(&config.logger.dir, home, None) {
         config.logger.dir = logs;
     }
+    let is_old_example = has_example_demo(config, sources);
     resolve_access(config, sources, warnings);
-    if is_from_original && !sources.contains_key("httpaddr") {
+    if (is_from_original || is_old_example) && !sources.contains_key("httpaddr") {
         warnings.extend(config.local_api_warning());
     }
+}
+
+/// COMPAT: the first release had no demo, but its example file set `demo.on` and `demo.addr` to these values, like that
+/// of the original. If a file still has them, they count as not set.
+fn has_example_demo(config: &Config, sources: &KeySources) -> bool {
+    let is_example_demo = config.demo.on && config.demo.addr == ListenAddr::any(5172);
+    is_example_demo && sources.contains_key("demo.on") && !sources.contains_key("demo.kill")
 }
 
 /// Sets the defaults that decide who reaches the node (docs/reference/configuration.md §3).
@@ -47,10 +55,7 @@ fn resolve_access(config: &mut Config, sources: &KeySources, warnings: &mut Vec<
             *addr = ListenAddr::any(addr.port());
         }
     }
-    // COMPAT: the first release had no demo, but its example file set `demo.on` and `demo.addr` to these values.
-    // If a file still has them, they count as not set.
-    let is_example_demo = config.demo.on && config.demo.addr == ListenAddr::any(5172);
-    let is_old_example = is_example_demo && sources.contains_key("demo.on") && !sources.contains_key("demo.kill");
+    let is_old_example = has_example_demo(config, sources);
     if is_old_example {
         config.demo.addr = ListenAddr::local(5172);
         warnings.push(
@@ -250,7 +255,7 @@ impl Config {
 
     /// Base URL of the HTTP API, for `/varz` and the demo.
     pub fn external_api_url(&self, machine_ip: IpAddr) -> String {
-        non_empty_or(&self.external.api_url, || {
+        non_empty_or(self.external.api_url.expose(), || {
             format!("http://{}:{}", self.external_ip(machine_ip), self.http_addr.port())
         })
     }

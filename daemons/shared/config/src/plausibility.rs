@@ -1,5 +1,4 @@
-//! Detects values that are probably mistakes: a number without a unit, an optional value outside its range, or an
-//! invalid address.
+//! Detects values that parse, but are mistakes: a number without a unit, or an invalid address.
 
 use std::time::Duration;
 
@@ -7,16 +6,14 @@ use crate::section::Constraint;
 use crate::value::{ByteSize, KeepZero, RawValue, Value};
 
 /// Duration keys of the original, in lower case. COMPAT: in these keys, a number without a unit means nanoseconds.
-const ORIGINAL_DURATION_KEYS: [&str; 9] = [
+const ORIGINAL_DURATION_KEYS: [&str; 7] = [
     "connidletime",
     "jwt.expire",
-    "conversation.syncinterval",
     "messageretry.interval",
     "messageretry.scaninterval",
     "tag.expire",
     "webhook.msgnotifyeventpushinterval",
     "plugin.timeout",
-    "cluster.reqtimeout",
 ];
 
 /// A number without a unit means nanoseconds, as in the first releases. If the result is shorter than this, the user
@@ -70,10 +67,7 @@ pub(crate) fn mistake_advice(
         }
         return Some(unit_advice(kind, text, units, validate));
     }
-    if let Some(advice) = check_advertised_addr(&key, text) {
-        return Some(advice.to_owned());
-    }
-    if target.is_optional() { validate(text).ok().flatten() } else { None }
+    check_advertised_addr(&key, text).map(str::to_owned)
 }
 
 /// Returns advice that lists the number with each unit that would make it valid.

@@ -6,7 +6,7 @@
 use wk_types::Pool;
 
 use crate::load::KeySources;
-use crate::problem::{Problem, Source, component_for_key};
+use crate::problem::{Problem, Source};
 use crate::schema::Workers;
 
 impl Workers {
@@ -51,13 +51,8 @@ pub(crate) fn resolve(
             }
         }
         if (1..*size).contains(max) {
-            problems.push(Problem {
-                component: component_for_key(key),
-                value: max.to_string(),
-                allowed: format!("at least the lower end, {size}"),
-                source: sources.get(&max_key).cloned().unwrap_or_default(),
-                key: max_key,
-            });
+            let source = sources.get(&max_key).cloned().unwrap_or_default();
+            problems.push(Problem::new(&max_key, format!("at least the lower end, {size}"), source));
         }
     }
 }

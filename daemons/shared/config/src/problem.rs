@@ -27,15 +27,13 @@ impl fmt::Display for Source {
     }
 }
 
-/// One invalid value.
+/// One mistake. It never has the value or a line of the file, because a slip can put a secret anywhere.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     /// Component that needs the key: `cluster`, `gateway`, `api`, ...; `config` for the file itself.
     pub component: &'static str,
     /// Key as documented, `cluster.addr`; empty for the file itself.
     pub key: String,
-    /// Value as given, with secrets hidden.
-    pub value: String,
     /// Allowed values, or a description of the problem.
     pub allowed: String,
     /// Source of the value.
@@ -43,9 +41,8 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// Returns the warning to log when the node starts and ignores this value.
-    pub fn to_ignored_warning(&self) -> String {
-        format!("{} = {:?} is ignored: expected {} ({})", self.key, self.value, self.allowed, self.source)
+    pub(crate) fn new(key: &str, allowed: impl Into<String>, source: Source) -> Self {
+        Self { component: component_for_key(key), key: key.to_owned(), allowed: allowed.into(), source }
     }
 }
 
@@ -54,11 +51,7 @@ impl fmt::Display for Problem {
         if self.key.is_empty() {
             return write!(f, "{}: {} ({})", self.component, self.allowed, self.source);
         }
-        write!(
-            f,
-            "{}: {} = {:?} is refused: expected {} ({})",
-            self.component, self.key, self.value, self.allowed, self.source
-        )
+        write!(f, "{}: {} is refused: expected {} ({})", self.component, self.key, self.allowed, self.source)
     }
 }
 
@@ -82,14 +75,14 @@ impl fmt::Display for ConfigError {
 impl std::error::Error for ConfigError {}
 
 /// Returns the component that uses a key.
-pub(crate) fn component_for_key(key: &str) -> &'static str {
+fn component_for_key(key: &str) -> &'static str {
     let section = key.split('.').next().unwrap_or_default().to_ascii_lowercase();
     match section.as_str() {
-        "cluster" | "raft" | "storage" | "membership" | "db" => "cluster",
+        "cluster" | "raft" | "storage" | "db" => "cluster",
         "addr" | "wsaddr" | "wssaddr" | "tlsaddr" | "tls" | "wssconfig" | "gateway" | "proxyprotocol" | "limits"
         | "connidletime" => "gateway",
         "clients" | "httpaddr" | "httpsaddr" | "manager" | "managertoken" | "demo" | "auth" | "jwt" | "webhook"
-        | "hooks" | "datasource" | "conversation" | "trace" | "benchapi" | "external" | "intranet" | "alerts" => "api",
+        | "hooks" | "datasource" | "conversation" | "trace" | "external" | "intranet" | "alerts" => "api",
         "channelruntime" | "channel" | "tag" | "agent" => "worker.channel",
         "messageretry" => "worker.push",
         "tokenauthon" | "customerservice" => "worker.user",

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use crate::reload::{ALL, API, CHANNEL, CLUSTER, GATEWAY, USER, WORKERS, pinned, restart};
-use crate::value::{ByteSize, ListenAddr, LogLevel, Secret, named_enum};
+use crate::value::{ByteSize, ListenAddr, LogLevel, Secret, SecretUrl, named_enum};
 
 mod alerts;
 mod clients;
@@ -114,12 +114,11 @@ section! {
         /// True: `/message/sync` returns nothing.
         disable_cmd_message_sync: bool = false, "disableCMDMessageSync" => restart(ALL);
         /// A connection without data for this long is closed.
-        conn_idle_time: Duration = secs(180), "connIdleTime", secs(1)..=hours(24) => restart(GATEWAY);
+        // The gateway keeps the timer of a closed connection for this long.
+        conn_idle_time: Duration = secs(180), "connIdleTime", secs(1)..=hours(30 * 24) => restart(GATEWAY);
         /// No effect, except that `/varz/setting` returns the value. In the original it turns off the check of tokens,
         /// so true is refused unless `tokenAuthOn` is false.
         stress: bool = false, "stress" => restart(ALL);
-        /// No effect: there are no profiling routes. It is accepted so that files of the original load.
-        pprof_on: bool = false, "pprofOn" => restart(ALL);
     }
     sections {
         /// Certificate of the TLS listeners.
@@ -176,8 +175,6 @@ section! {
         trace: Trace = "trace";
         /// Channel workers.
         channel_runtime: ChannelRuntime = "channelRuntime";
-        /// Membership.
-        membership: Membership = "membership";
         /// Client connections.
         gateway: Gateway = "gateway";
         /// PROXY protocol on the client ports.
@@ -190,8 +187,6 @@ section! {
         links: Links = "links";
         /// Supervisor.
         supervisor: Supervisor = "supervisor";
-        /// API of the load generator.
-        bench_api: BenchApi = "benchApi";
     }
 }
 
@@ -212,7 +207,7 @@ section! {
         /// Address of the manager that `/varz` shows.
         manager_addr: String = String::new(), "managerAddr" => restart(API);
         /// URL of the backend API, as `http://host:port`, which `/varz` and the routes below `/cluster` report.
-        api_url: String = String::new(), "apiUrl" => restart(API);
+        api_url: SecretUrl = SecretUrl::default(), "apiUrl" => restart(API);
         /// True: `/route?uid=` and `/route/batch` return the addresses of the node that handles the user, which saves
         /// traffic between the nodes. False: those of the node that is asked.
         route_by_uid: bool = false, "routeByUid" => restart(API);
@@ -255,10 +250,6 @@ section! {
 section! {
     /// Manager logins.
     Auth {
-        /// No effect: operators always have to sign in. It is accepted so that files of the original load.
-        on: bool = true, "on" => restart(API);
-        /// No effect, as in the original. It is accepted so that files of the original load.
-        kind: String = String::new(), "kind" => restart(API);
         /// Operators, each as `user:password:*` or `user:password:[resource:rw,...]`.
         users: Vec<Secret> = Vec::new(), "users" => restart(API);
     }
@@ -271,7 +262,7 @@ section! {
         /// Signing key; not set: generated into `api/jwt.secret` in the data folder.
         secret: Secret = Secret::default(), "secret" => restart(API);
         /// Lifetime of a token from `POST /manager/login`. A session of the manager in a browser always lasts 12 hours.
-        expire: Duration = hours(720), "expire", secs(60)..=hours(24 * 3650) => restart(API);
+        expire: Duration = hours(720), "expire", secs(60)..=TIME_MAX => restart(API);
         /// Issuer that the tokens name.
         issuer: String = "wukongim".into(), "issuer" => restart(API);
     }
@@ -284,8 +275,6 @@ section! {
         level: LogLevel = LogLevel::Auto, "level" => restart(ALL);
         /// Log folder, relative to `rootDir`.
         dir: String = "logs".into(), "dir" => pinned(API);
-        /// No effect: log lines do not name their source line. It is accepted so that files of the original load.
-        line_num: bool = false, "lineNum" => restart(ALL);
         /// No effect: `trace.messages` turns the tracing of messages on. It is accepted so that files of the original
         /// load, and `/varz/setting` returns the value.
         trace_on: bool = false, "traceOn" => restart(ALL);
@@ -306,9 +295,6 @@ section! {
         /// True: members may react in a channel in which only an allow list may write, such as one for announcements.
         /// Bans and deny lists still apply.
         members_may_react: bool = false, "membersMayReact" => restart(ALL);
-        /// No effect: the channel of commands for online users is always `systemcmdonline`. It is accepted so that
-        /// files of the original load.
-        online_cmd_channel_id: String = "systemcmdonline".into(), "onlineCmdChannelId" => restart(ALL);
     }
 }
 
@@ -317,13 +303,8 @@ section! {
     Conversation {
         /// True: the node keeps a list of conversations for each user.
         on: bool = true, "on" => restart(ALL);
-        /// No effect: conversations are not saved at an interval. It is accepted so that files of the original load.
-        sync_interval: Duration = secs(60), "syncInterval", millis(100)..=hours(24) => restart(ALL);
-        /// No effect: there is no periodic save of conversations whose size it could limit. It is accepted so that
-        /// files of the original load.
-        sync_once: u32 = 100, "syncOnce", 1..=100_000 => restart(ALL);
         /// Number of conversations after which a list is cut. Pinned ones are never cut.
-        user_max_count: u32 = 1000, "userMaxCount", 1..=100_000 => restart(ALL);
+        user_max_count: u32 = 1000, "userMaxCount" => restart(ALL);
         /// True: a sync with `version` returns every change of state, and only messages with `red_dot` are unread.
         /// Recommended for apps.
         exact: bool = false, "exact" => restart(API | CHANNEL);
@@ -334,11 +315,11 @@ section! {
     /// Repeated sending of messages to a connection that does not confirm them with RECVACK.
     MessageRetry {
         /// Time before the first retry.
-        interval: Duration = secs(60), "interval", millis(100)..=hours(1) => restart(WORKERS);
+        interval: Duration = secs(60), "interval", millis(100)..=TIME_MAX => restart(WORKERS);
         /// Interval of the scan for messages to send again.
-        scan_interval: Duration = secs(30), "scanInterval", millis(100)..=hours(1) => restart(WORKERS);
+        scan_interval: Duration = secs(30), "scanInterval", millis(100)..=TIME_MAX => restart(WORKERS);
         /// Maximum number of times that a message is sent again.
-        max_count: u32 = 5, "maxCount", 1..=1000 => restart(WORKERS);
+        max_count: u32 = 5, "maxCount" => restart(WORKERS);
     }
 }
 
@@ -346,7 +327,7 @@ section! {
     /// Tags: cached lists of the receivers of a channel.
     Tag {
         /// Unused tags expire after this time.
-        expire: Duration = secs(1200), "expire", secs(1)..=hours(24) => restart(API | WORKERS);
+        expire: Duration = secs(1200), "expire", secs(1)..=TIME_MAX => restart(API | WORKERS);
     }
 }
 
@@ -365,7 +346,7 @@ section! {
     /// The backend as a source of channel data.
     Datasource {
         /// URL of the backend.
-        addr: String = String::new(), "addr" => restart(API | CHANNEL);
+        addr: SecretUrl = SecretUrl::default(), "addr" => restart(API | CHANNEL);
         /// Data that the node requests from the backend when it has none stored for a channel: a list of `channelInfo`,
         /// `subscribers`, `blacklist` and `whitelist`.
         pull: Vec<Pull> = Vec::new(), "pull" => restart(API | CHANNEL);
@@ -376,6 +357,6 @@ section! {
     /// Agent channels.
     Agent {
         /// URL that gets the `msg.notify` events of agent channels.
-        webhook_http_addr: String = String::new(), "webhook.httpAddr" => restart(API);
+        webhook_http_addr: SecretUrl = SecretUrl::default(), "webhook.httpAddr" => restart(API);
     }
 }

@@ -97,12 +97,14 @@ mod tests {
             load_with(&var, b"", &items).is_err_and(|error| error.to_string().contains(&var))
         };
         let secrets = "MANAGERTOKEN MANAGER_PASSWORD CLUSTER_TOKEN AUTH_USERS JWT_SECRET CLIENTS_SECRET PLUGIN_ENV \
-            HOOKS_BEFORESEND_SECRET WEBHOOK_ENDPOINTS_1_SECRET ALERTS_RECEIVERS_1_URL ALERTS_RECEIVERS_1_SECRET";
+            WEBHOOK_HTTPADDR HOOKS_BEFORESEND_URL HOOKS_BEFORESEND_SECRET \
+            WEBHOOK_ENDPOINTS_1_SECRET ALERTS_RECEIVERS_1_URL ALERTS_RECEIVERS_1_SECRET";
         for key in secrets.split(' ') {
             assert!(is_read(key), "{key}");
         }
-        let loaded = load_with("WK_TOKENAUTHON_FILE", b"true", &[("WK_TLS_KEYFILE", "/key.pem")]).unwrap();
-        assert!(loaded.warnings.contains(&"no effect: environment WK_TOKENAUTHON_FILE".to_owned()));
+        let error = load_with("WK_TOKENAUTHON_FILE", b"true", &[]).unwrap_err().to_string();
+        assert!(error.contains("did you mean WK_TOKENAUTHON?"), "{error}");
+        let loaded = load_with("WK_TLS_KEYFILE", b"", &[("WK_TLS_KEYFILE", "/key.pem")]).unwrap();
         assert_eq!(loaded.config.tls.key_file, "/key.pem");
     }
 }

@@ -1,18 +1,23 @@
-//! Finds characters that look like YAML syntax but are not: a Chinese colon, a non-breaking space, curly quotes, a tab.
-//! YAML reads them as text, so that a key is missed or has a wrong value. Each such line is reported with a suggested
-//! correction. Nothing is corrected silently.
+//! Finds slips in the syntax of a line: a missing or Chinese colon, a non-breaking space, curly quotes, a tab. YAML
+//! reads them as text, so that a key is missed or has a wrong value. Each such line is reported with its key, and never
+//! with its value. Nothing is corrected silently.
 
 use std::collections::BTreeSet;
+
+use crate::key_hints::is_key_char;
+
+/// Describes lookalike characters in a value without showing them.
+const LOOKALIKE_IN_VALUE: &str = "a full-width or typographic character in the value";
 
 /// A line with typos.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Typo {
     /// Line number, from 1.
     pub(crate) line: u64,
-    /// Key as written.
-    pub(crate) key: String,
-    /// Description of the problem, and the corrected line with secrets hidden.
+    /// Description of the problem, and the corrected line without its value.
     pub(crate) text: String,
+    /// True: the only typos are lookalike characters in the value. A secret may have them on purpose.
+    pub(crate) is_valid_secret: bool,
 }
 
 /// Words in the keys of the schema, in lower case.
@@ -41,8 +46,16 @@ impl KeyWords {
     /// counts.
     fn contains(&self, word: &str, has_no_value: bool) -> bool {
         let word = word.to_ascii_lowercase();
-        let last = word.rsplit('.').next().unwrap_or_default();
-        self.keys.contains(last) || (has_no_value && self.sections.contains(last))
+        let mut parts = word.rsplit('.');
+        let last = parts.next().unwrap_or_default();
+        (self.keys.contains(last) || (has_no_value && self.sections.contains(last)))
+            && parts.all(|part| self.sections.contains(part))
+    }
+
+    /// Returns the first word of a line, if it is the name of a key or section.
+    pub(crate) fn key_in<'a>(&self, line: &'a str) -> Option<&'a str> {
+        let word = line.trim_start_matches([' ', '\t', '-', '{']).split(|c| !is_key_char(c)).next()?;
+        self.contains(word, true).then_some(word)
     }
 }
 
@@ -51,23 +64,40 @@ pub(crate) fn find(text: &str, key_words: impl FnOnce() -> KeyWords) -> (Vec<Typ
     let mut typos = Vec::new();
     let mut corrected = String::with_capacity(text.len());
     let key_words = std::cell::LazyCell::new(key_words);
+    // Indent of the line that has begun a block scalar, whose lines are free text.
+    let mut block_indent = None;
     for (line, line_number) in text.lines().zip(1..) {
-        let typo_line = KeyLine::parse(line)
-            .filter(|parsed| !parsed.errors.is_empty() && key_words.contains(parsed.key, parsed.value.is_empty()));
-        match typo_line {
-            Some(parsed) => {
-                corrected.push_str(&parsed.corrected_line(false));
+        let indent = line.len() - line.trim_start_matches(' ').len();
+        let is_in_block = block_indent.is_some_and(|start| indent > start || line.trim().is_empty());
+        if !is_in_block {
+            block_indent = begins_block_scalar(line).then_some(indent);
+        }
+        match KeyLine::parse(line) {
+            Some(parsed)
+                if !is_in_block
+                    && !parsed.errors.is_empty()
+                    && key_words.contains(parsed.key, parsed.value.is_empty()) =>
+            {
+                corrected.push_str(&parsed.with_value(&parsed.value));
+                let pattern = parsed.with_value(if parsed.value.is_empty() { "" } else { "…" });
                 typos.push(Typo {
                     line: line_number,
-                    key: parsed.key.to_owned(),
-                    text: format!("{}; write `{}`", summarize(&parsed.errors), parsed.corrected_line(true)),
+                    text: format!("{}; write `{pattern}`", summarize(&parsed.errors)),
+                    is_valid_secret: parsed.errors == [LOOKALIKE_IN_VALUE],
                 });
             }
-            None => corrected.push_str(line),
+            _ => corrected.push_str(line),
         }
         corrected.push('\n');
     }
     (typos, corrected)
+}
+
+/// True when the line ends with a header such as `|` or `>-`.
+fn begins_block_scalar(line: &str) -> bool {
+    let (content, _) = line.split_at(comment_start(line));
+    let header = content.split_whitespace().next_back().and_then(|word| word.strip_prefix(['|', '>']));
+    header.is_some_and(|rest| rest.chars().all(|c| matches!(c, '+' | '-' | '1'..='9')))
 }
 
 /// Joins the first errors, which are enough to explain the problem.
@@ -85,7 +115,6 @@ struct KeyLine<'a> {
     key: &'a str,
     /// Corrected value.
     value: String,
-    comment: &'a str,
     errors: Vec<String>,
 }
 
@@ -97,8 +126,7 @@ impl<'a> KeyLine<'a> {
             return None;
         }
         let (indent, _) = line.split_at(line.len() - body.len());
-        let colon = body.chars().find(|c| ascii_lookalike(*c) == Some(':') || matches!(c, ':' | '='))?;
-        let (key, rest) = body.split_once(colon)?;
+        let (key, colon, rest) = split_key(body)?;
         let value = rest.trim_start_matches(is_blank);
         let (gap, _) = rest.split_at(rest.len() - value.len());
         let mut errors = Vec::new();
@@ -109,10 +137,11 @@ impl<'a> KeyLine<'a> {
         );
         errors.extend(indent.chars().find(|c| *c != ' ').map(|c| format!("{} before the key", describe_char(c))));
         match colon {
-            ':' if gap.is_empty() && !value.is_empty() => errors.push("no space after the colon".to_owned()),
-            ':' => {}
-            '=' => errors.push("= in place of :".to_owned()),
-            _ => errors.push(describe_char(colon)),
+            Some(':') if gap.is_empty() && !value.is_empty() => errors.push("no space after the colon".to_owned()),
+            Some(':') => {}
+            Some('=') => errors.push("= in place of :".to_owned()),
+            Some(other) => errors.push(describe_char(other)),
+            None => errors.push("no colon after the key".to_owned()),
         }
         errors.extend(
             gap.chars().find(|c| !matches!(c, ' ' | '\t')).map(|c| format!("{} after the colon", describe_char(c))),
@@ -125,20 +154,30 @@ impl<'a> KeyLine<'a> {
         errors.extend(space.map(|c| format!("{} before the comment", describe_char(c))));
         let value = value.trim_end_matches(is_blank);
         let key = key.trim_matches(|c| is_blank(c) || is_quote(c));
-        let value = if is_quoted { value.to_owned() } else { correct_value(value, is_secret(key), &mut errors) };
+        let value = if is_quoted { value.to_owned() } else { correct_value(value, &mut errors) };
         let widths = indent.chars().map(|c| match c {
             '\t' | '\u{3000}' => 2,
             c if is_invisible(c) => 0,
             _ => 1,
         });
-        Some(Self { indent: widths.sum(), key, value, comment, errors })
+        Some(Self { indent: widths.sum(), key, value, errors })
     }
 
-    fn corrected_line(&self, mask_secret: bool) -> String {
-        let value = if mask_secret && !self.value.is_empty() && is_secret(self.key) { "***" } else { &self.value };
-        let line = format!("{:indent$}{}: {value}  {}", "", self.key, self.comment, indent = self.indent);
-        line.trim_end().to_owned()
+    fn with_value(&self, value: &str) -> String {
+        format!("{:indent$}{}: {value}", "", self.key, indent = self.indent).trim_end().to_owned()
     }
+}
+
+/// Splits a line into its key, the character that stands for the colon, and the rest.
+fn split_key(body: &str) -> Option<(&str, Option<char>, &str)> {
+    let is_colon = |c: char| matches!(c, ':' | '=') || ascii_lookalike(c) == Some(':');
+    let (word, rest) = body.split_at(body.find(is_blank).unwrap_or(body.len()));
+    if !word.is_empty() && word.chars().all(is_key_char) && !rest.trim_start_matches(is_blank).starts_with(is_colon) {
+        return Some((word, None, rest));
+    }
+    let colon = body.chars().find(|c| is_colon(*c))?;
+    let (key, rest) = body.split_once(colon)?;
+    Some((key, Some(colon), rest))
 }
 
 /// Returns the position of the comment after an unquoted value, or the length of the text if there is none.
@@ -147,16 +186,10 @@ fn comment_start(text: &str) -> usize {
     hashes.find(|index| *index == 0 || text.split_at(*index).0.ends_with(is_blank)).unwrap_or(text.len())
 }
 
-fn is_secret(key: &str) -> bool {
-    crate::load::is_secret_key(key) || key.eq_ignore_ascii_case("users")
-}
-
 /// Corrects a value. Lookalike characters count as typos only if all other characters are ASCII, so text in another
-/// language keeps its punctuation. In a secret, only the surrounding quotes, unusual spaces and invisible characters
-/// are corrected.
-fn correct_value(value: &str, secret: bool, errors: &mut Vec<String>) -> String {
-    let is_ascii_like =
-        !secret && value.chars().all(|c| c.is_ascii() || ascii_lookalike(c).is_some() || is_invisible(c));
+/// language keeps its punctuation.
+fn correct_value(value: &str, errors: &mut Vec<String>) -> String {
+    let is_ascii_like = value.chars().all(|c| c.is_ascii() || ascii_lookalike(c).is_some() || is_invisible(c));
     let is_quoted = value.chars().count() > 1 && value.starts_with(is_quote) && value.ends_with(is_quote);
     let mut corrected = String::new();
     for (index, c) in value.char_indices() {
@@ -165,7 +198,7 @@ fn correct_value(value: &str, secret: bool, errors: &mut Vec<String>) -> String 
             corrected.push(c);
             continue;
         }
-        let error = describe_char(c);
+        let error = if is_outer_quote || is_blank(c) { describe_char(c) } else { LOOKALIKE_IN_VALUE.to_owned() };
         if !errors.contains(&error) {
             errors.push(error);
         }
@@ -226,19 +259,21 @@ mod tests {
     }
 
     /// Typed text, corrected text, and a word of the explanation.
-    const CASES: [(&str, &str, &str); 16] = [
+    const CASES: [(&str, &str, &str); 18] = [
         ("tokenAuthOn:true", "tokenAuthOn: true", "no space after the colon"),
+        ("tokenAuthOn true", "tokenAuthOn: true", "no colon after the key"),
+        ("external", "external:", "no colon after the key"),
         ("tokenAuthOn：true", "tokenAuthOn: true", "： (U+FF1A) in place of :"),
         ("external：", "external:", "U+FF1A"),
         ("\tip: 1.2.3.4", "  ip: 1.2.3.4", "a tab before the key"),
         ("\u{a0}\u{a0}ip: 1.2.3.4", "  ip: 1.2.3.4", "a non-breaking space (U+00A0) before the key"),
         ("\u{3000}ip: 1.2.3.4", "  ip: 1.2.3.4", "a full-width space (U+3000) before the key"),
         ("addr:\u{a0}tcp://0.0.0.0:1", "addr: tcp://0.0.0.0:1", "after the colon"),
-        ("addr: tcp：／／0.0.0.0：１", "addr: tcp://0.0.0.0:1", "in place of /"),
+        ("addr: tcp：／／0.0.0.0：１", "addr: tcp://0.0.0.0:1", LOOKALIKE_IN_VALUE),
         ("rootDir: “/data”", "rootDir: \"/data\"", "“ (U+201C) in place of \""),
         ("rootDir: “/数据（新）”", "rootDir: \"/数据（新）\"", "U+201D"),
         ("rootDir: /data\u{200b}x", "rootDir: /datax", "an invisible character (U+200B)"),
-        ("rootDir: /data\u{3000}# here", "rootDir: /data  # here", "a full-width space (U+3000) before the comment"),
+        ("rootDir: /data\u{3000}# here", "rootDir: /data", "a full-width space (U+3000) before the comment"),
         ("\u{feff}addr: x", "addr: x", "an invisible character (U+FEFF) before the key"),
         ("“addr”: x", "addr: x", "“ (U+201C) in place of \" at the key"),
         ("addr = tcp://0.0.0.0:1", "addr: tcp://0.0.0.0:1", "= in place of :"),
@@ -253,23 +288,18 @@ mod tests {
             let [typo] = typos.as_slice() else { panic!("{input}: {typos:?}") };
             assert_eq!(typo.line, 2, "{typo:?}");
             assert!(typo.text.contains(word), "{typo:?}");
-            assert!(typo.text.ends_with(&format!("; write `{expected}`")), "{typo:?}");
+            let pattern = expected.split_once(": ").map_or_else(|| expected.to_owned(), |(key, _)| format!("{key}: …"));
+            assert!(typo.text.ends_with(&format!("; write `{pattern}`")), "{typo:?}");
         }
     }
 
     #[test]
     fn valid_lines_are_unchanged() {
         let valid = "rootDir: /数据：新（1）\nrootDir: \"/a：b\"\naddr: tcp://0.0.0.0:1  # 地址：x\n\
-            addr:\ttcp://x:1\t\n- ip:1\nhttp://x\n\n[a:1]\nip: # 默认：1\n";
+            addr:\ttcp://x:1\t\n- ip:1\nhttp://x\n\n[a:1]\nip: # 默认：1\n\
+            rootDir: |- # text\n  ip=1\n\n  addr of it\n";
         let (typos, corrected) = find(valid, words);
         assert_eq!((typos, corrected), (Vec::new(), valid.to_owned()));
         find("addr: tcp://0.0.0.0:1\n  ip: 1  # ok\n", || unreachable!("nothing looks like a typo"));
-    }
-
-    #[test]
-    fn secrets_are_masked() {
-        let (typos, corrected) = find("managerToken：“hunter—2”\n", words);
-        assert_eq!(corrected, "managerToken: \"hunter—2\"\n", "a secret may contain any character");
-        assert!(!typos[0].text.contains("hunter"), "{typos:?}");
     }
 }

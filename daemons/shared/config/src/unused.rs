@@ -1,10 +1,11 @@
-//! Keys of the original that are accepted but have no effect (`docs/reference/configuration.md` §2).
+//! Keys that are accepted but have no effect (`docs/reference/configuration.md` §2).
 
-/// Keys in lower case. A trailing `.` accepts the whole section.
-const UNUSED_KEYS: &[&str] = &[
+/// Keys of the original, in lower case. A trailing `.` accepts the whole section.
+const ORIGINAL_KEYS: &[&str] = &[
     "ginmode",
     "violent",
     "unittest",
+    "pprofon",
     "deadlockcheck",
     "oldv1api",
     "migratestartstep",
@@ -16,10 +17,15 @@ const UNUSED_KEYS: &[&str] = &[
     "gopool.",
     "usermsgqueuemaxsize",
     "external.autogetexternalip",
+    "monitor.",
+    "auth.on",
+    "auth.kind",
     "auth.supertoken",
+    "logger.linenum",
     "logger.tracemaxmsgcount",
     "logger.loki.",
     "channel.cachecount",
+    "channel.onlinecmdchannelid",
     "channel.createifnoexist",
     "tmpchannel.",
     "conversation.cacheexpire",
@@ -31,6 +37,8 @@ const UNUSED_KEYS: &[&str] = &[
     "streamcache.",
     "datasource.channelinfoon",
     "agent.webhook.maxpushcount",
+    "cluster.apiurl",
+    "cluster.grpcaddr",
     "cluster.tickinterval",
     "cluster.heartbeatintervaltick",
     "cluster.electionintervaltick",
@@ -38,6 +46,7 @@ const UNUSED_KEYS: &[&str] = &[
     "cluster.channelreactorsubcount",
     "cluster.slotreactorsubcount",
     "db.",
+    "trace.endpoint",
     "trace.servicename",
     "trace.servicehostname",
     "reactor.",
@@ -45,26 +54,36 @@ const UNUSED_KEYS: &[&str] = &[
     "deliver.",
 ];
 
-/// Keys that are in the schema but have no effect. Other such keys are marked in the shipped `wukongim.yaml`.
-pub(crate) const UNUSED_SCHEMA_KEYS: [&str; 7] = [
-    "auth.on",
-    "auth.kind",
-    "pprofOn",
-    "logger.lineNum",
-    "channel.onlineCmdChannelId",
-    "cluster.apiUrl",
-    "benchApi.token",
+/// Keys that copies of our own example file may have, in the same form.
+const EXAMPLE_KEYS: &[&str] = &[
+    "conversation.syncinterval",
+    "conversation.synconce",
+    "cluster.role",
+    "cluster.slotcount",
+    "cluster.reqtimeout",
+    "cluster.pongmaxtick",
+    "membership.autojoin",
+    "benchapi.",
 ];
 
 /// True for a known key without an effect. The key must be in lower case.
 pub(crate) fn is_unused(key: &str) -> bool {
-    UNUSED_KEYS.iter().any(|k| *k == key || (k.ends_with('.') && key.starts_with(k)))
+    is_original_only(key) || is_listed(EXAMPLE_KEYS, key)
+}
+
+/// True for a section with such keys. Its name must be in lower case.
+pub(crate) fn has_unused_keys(section: &str) -> bool {
+    let prefix = format!("{section}.");
+    ORIGINAL_KEYS.iter().chain(EXAMPLE_KEYS).any(|key| key.starts_with(&prefix))
 }
 
 /// True for a key that only files of the original have. The key must be in lower case.
 pub(crate) fn is_original_only(key: &str) -> bool {
-    is_unused(key)
-        || UNUSED_SCHEMA_KEYS.iter().any(|unused| unused.eq_ignore_ascii_case(key)) && !is_in_new_section(key)
+    is_listed(ORIGINAL_KEYS, key)
+}
+
+fn is_listed(list: &[&str], key: &str) -> bool {
+    list.iter().any(|listed| *listed == key || (listed.ends_with('.') && key.starts_with(listed)))
 }
 
 /// True when the key is in a section that the original does not have. An unknown key there is an error, because it
@@ -74,13 +93,11 @@ pub(crate) fn is_in_new_section(key: &str) -> bool {
         "raft",
         "storage",
         "channelruntime",
-        "membership",
         "gateway",
         "proxyprotocol",
         "limits",
         "workers",
         "supervisor",
-        "benchapi",
         "hooks",
         "clients",
         "alerts",

@@ -12,6 +12,7 @@ mod network;
 mod node_id;
 mod pool_size;
 mod secret;
+mod secret_url;
 
 pub use cluster_tokens::ClusterTokens;
 pub use keep_zero::KeepZero;
@@ -20,6 +21,10 @@ pub use network::{Network, ParseNetworkError};
 pub use node_id::NodeIdSetting;
 pub use pool_size::PoolSize;
 pub use secret::Secret;
+pub use secret_url::SecretUrl;
+
+/// Shown instead of a secret.
+pub(crate) const HIDDEN: &str = "***";
 
 /// Text of a key: one scalar or a list.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,17 +70,13 @@ pub(crate) trait Value: fmt::Debug + Any {
     fn set(&mut self, raw: &RawValue) -> Result<bool, String>;
     /// Formats the value so that `set` can parse it.
     fn show(&self) -> String;
-    /// True when the value must not be shown.
-    fn is_secret(&self) -> bool {
-        false
+    /// Returns the text that operators see instead of the value. `None`: they see the value itself.
+    fn redacted(&self) -> Option<String> {
+        self.secret_kind().map(|_| if self.show().is_empty() { String::new() } else { HIDDEN.to_owned() })
     }
     /// Set for a type that holds secrets, even while it is empty. Such a key can be read from a file of its own.
     fn secret_kind(&self) -> Option<SecretKind> {
         None
-    }
-    /// True for an optional key, which has no default.
-    fn is_optional(&self) -> bool {
-        false
     }
     /// Returns an empty value of the same type, to test a text.
     fn blank(&self) -> Box<dyn Value>;
@@ -124,7 +125,6 @@ impl_value! {
     Duration: "a duration such as 500ms, 5s, 3m, 2h or 7d", parse_duration, format_duration;
     ByteSize: "a size such as 512KB, 256MB or 1GB", ByteSize::parse, |b| b.0.to_string();
     ListenAddr: "an address to listen on, such as 0.0.0.0:5100", ListenAddr::parse, ToString::to_string;
-    Role: "replica or proxy", Role::parse, |r| r.name().into();
     Restart: "always, on-failure or never", Restart::parse, |r| r.name().into();
     Orphans: "adopt or kill", Orphans::parse, |o| o.name().into();
     crate::JsonRpcDialect: "v2 or v3", crate::JsonRpcDialect::parse, |dialect| dialect.name().into();
@@ -151,11 +151,8 @@ impl<T: Value + Default + Clone> Value for Option<T> {
     fn show(&self) -> String {
         self.as_ref().map(Value::show).unwrap_or_default()
     }
-    fn is_secret(&self) -> bool {
-        self.as_ref().is_some_and(Value::is_secret)
-    }
-    fn is_optional(&self) -> bool {
-        true
+    fn secret_kind(&self) -> Option<SecretKind> {
+        T::default().secret_kind()
     }
     fn blank(&self) -> Box<dyn Value> {
         Box::new(None::<T>)
@@ -175,6 +172,10 @@ pub(crate) trait ListItem: fmt::Debug + Clone + 'static {
     const SECRET: bool = false;
     fn parse(text: &str) -> Option<Self>;
     fn show(&self) -> String;
+    /// Returns the text that operators see instead of a list of secrets.
+    fn redacted(items: &[Self]) -> String {
+        if items.is_empty() { String::new() } else { HIDDEN.to_owned() }
+    }
 }
 
 impl<T: ListItem> Value for Vec<T> {
@@ -198,8 +199,8 @@ impl<T: ListItem> Value for Vec<T> {
         let has_space = items.iter().any(|item| item.contains(char::is_whitespace));
         if has_space { items.iter().map(|item| format!("{item}{ITEM_TERMINATOR}")).collect() } else { items.join(" ") }
     }
-    fn is_secret(&self) -> bool {
-        T::SECRET
+    fn redacted(&self) -> Option<String> {
+        T::SECRET.then(|| T::redacted(self))
     }
     fn secret_kind(&self) -> Option<SecretKind> {
         T::SECRET.then_some(SecretKind::List)
@@ -469,17 +470,6 @@ macro_rules! named_enum {
     };
 }
 pub(crate) use named_enum;
-
-named_enum! {
-    /// Role of this node in the cluster.
-    Role {
-        /// Stores data.
-        #[default]
-        Replica = "replica",
-        /// Only forwards requests.
-        Proxy = "proxy",
-    }
-}
 
 named_enum! {
     /// Condition for restarting a daemon that has ended.

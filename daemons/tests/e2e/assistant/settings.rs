@@ -48,7 +48,8 @@ async fn texts_and_key_cannot_be_redirected() -> anyhow::Result<()> {
     wkctl.arg("--runtime").arg(fixture.node.runtime_dir()).stdin(std::fs::File::open(key_file)?).stdout(Stdio::null());
     wkctl.args(["plugin", "configure", PLUGIN_NO, &format!("address={other}"), "--stdin", "key"]);
     ensure!(wkctl.status().await?.success());
-    ensure!(shown_settings(&fixture).await?["address"] == other.replace("SECRET", "******"));
+    let origin = other.split('/').take(3).collect::<Vec<_>>().join("/");
+    ensure!(shown_settings(&fixture).await?["address"] == format!("{origin}/******"));
     ensure!(change_as(&fixture, "clerk", "daily", "7").await?["status"] == 200);
     fixture.ask("ann", "hi").await?;
     let head = fixture.endpoint.next_call().await?.head;

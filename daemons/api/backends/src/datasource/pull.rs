@@ -104,7 +104,7 @@ pub fn open(
     }
     let (tx, rx) = mpsc::channel(PULL_QUEUE_CAPACITY);
     let worker = PullWorker {
-        client: DatasourceClient::new(&config.addr)?,
+        client: DatasourceClient::new(config.addr.expose())?,
         pull_kinds: config.pull.clone(),
         rx,
         responder: responder.clone(),

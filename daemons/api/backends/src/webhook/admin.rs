@@ -6,7 +6,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{MissedTickBehavior, interval};
 use wk_business::config::{self, EndpointAddress};
-use wk_business::infra::text::redact_url;
 use wk_config::events::{MSG_NOTIFY, MSG_OFFLINE, MSG_UPDATED, USER_ONLINE_STATUS};
 use wk_journal::spool::Spool;
 use wk_journal::{Failure, FailureKind, Lag, Registration, Replay, Subscription, TaskScope};
@@ -240,7 +239,7 @@ fn journal_backlog(lag: Lag) -> Backlog {
 pub(super) fn display_address(address: &EndpointAddress) -> String {
     match address {
         EndpointAddress::Grpc(address) => format!("grpc://{address}"),
-        EndpointAddress::Http(url) => redact_url(url),
+        EndpointAddress::Http(url) => url.to_string(),
     }
 }
 
@@ -326,10 +325,10 @@ mod tests {
     #[test]
     fn displayed_address_omits_secrets() {
         let http = |url: &str| display_address(&EndpointAddress::Http(url.into()));
-        assert_eq!(http("https://u:p@b:8443/hook?token=1#x"), "https://b:8443/hook");
+        assert_eq!(http("https://u:p@b:8443/hook?token=1#x"), "https://b:8443");
         assert_eq!(
             (http("http://b"), display_address(&EndpointAddress::Grpc("b:1".into()))),
-            ("http://b/".into(), "grpc://b:1".into())
+            ("http://b".into(), "grpc://b:1".into())
         );
     }
 

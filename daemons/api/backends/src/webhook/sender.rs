@@ -12,6 +12,7 @@ use reqwest::{Client, ClientBuilder, Response, StatusCode, Url};
 use tokio::time::timeout;
 use tonic::Code;
 use wk_business::config::{Endpoint, EndpointAddress};
+use wk_config::SecretUrl;
 use wk_config::events::DEFAULT_ENDPOINT;
 use wk_journal::{Failure, FailureKind};
 use wk_os::clock::{unix_ms, unix_ms_u64};
@@ -181,12 +182,13 @@ pub trait Sender: Send + Sync + 'static {
 /// # Errors
 /// [`SenderError::Client`].
 pub fn open(endpoint: &Endpoint) -> Result<Arc<dyn Sender>, SenderError> {
-    let agent_url = endpoint.agent_url.as_deref();
+    let agent_url = endpoint.agent_url.as_ref().map(SecretUrl::expose);
     let signer = Signer::new(&endpoint.signing_keys);
     Ok(match &endpoint.address {
         EndpointAddress::Http(url) => {
             // COMPAT: the original accepts only 200.
             let only_200 = endpoint.name == DEFAULT_ENDPOINT;
+            let url = url.expose();
             let sender = HttpSender::new(url, agent_url.unwrap_or(url), signer, endpoint.concurrency)?;
             Arc::new(HttpSender { only_200, ..sender })
         }

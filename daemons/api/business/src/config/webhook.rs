@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use wk_config::events::{DEFAULT_ENDPOINT, MSG_NOTIFY, MSG_OFFLINE, MSG_UPDATED, USER_ONLINE_STATUS};
-use wk_config::signing;
+use wk_config::{SecretUrl, signing};
 use wk_telemetry::NeededKey;
 use wk_types::ChannelType;
 
@@ -39,7 +39,7 @@ pub struct Endpoint {
     /// Address of the backend.
     pub address: EndpointAddress,
     /// `agent.webhook.httpAddr`: separate target for messages of agent channels.
-    pub agent_url: Option<String>,
+    pub agent_url: Option<SecretUrl>,
     /// The endpoint wants `msg.notify`.
     pub wants_notify: bool,
     /// The endpoint wants `msg.updated`.
@@ -73,7 +73,7 @@ impl std::fmt::Debug for Endpoint {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EndpointAddress {
     /// URL.
-    Http(String),
+    Http(SecretUrl),
     /// Host and port.
     Grpc(String),
 }
@@ -145,13 +145,13 @@ impl WebhookConfig {
 /// Returns the endpoint of `webhook.httpAddr` or `webhook.grpcAddr`.
 fn default_endpoint(config: &wk_config::Config) -> Result<Option<Endpoint>, ConfigError> {
     let webhook = &config.webhook;
-    let address = match (webhook.http_addr.as_str(), webhook.grpc_addr.as_str()) {
+    let address = match (webhook.http_addr.expose(), webhook.grpc_addr.as_str()) {
         ("", "") => None,
-        (http, "") => Some(EndpointAddress::Http(validate_url("webhook.httpAddr", http)?)),
+        (_, "") => Some(EndpointAddress::Http(validate_url("webhook.httpAddr", &webhook.http_addr)?)),
         (_, grpc) => Some(EndpointAddress::Grpc(validate_host_port("webhook.grpcAddr", grpc)?)),
     };
-    let agent_url = match config.agent.webhook_http_addr.as_str() {
-        "" => None,
+    let agent_url = match &config.agent.webhook_http_addr {
+        url if url.is_empty() => None,
         url => Some(validate_url("agent.webhook.httpAddr", url)?),
     };
     Ok(address.map(|address| Endpoint {
@@ -179,7 +179,7 @@ fn extra_endpoint(
     let key = format!("webhook.endpoints.{number}.url");
     Ok(Endpoint {
         name: endpoint.name.clone(),
-        address: match endpoint.url.strip_prefix("grpc://") {
+        address: match endpoint.url.expose().strip_prefix("grpc://") {
             Some(address) => EndpointAddress::Grpc(validate_host_port(&key, address)?),
             None => EndpointAddress::Http(validate_url(&key, &endpoint.url)?),
         },
@@ -202,7 +202,7 @@ fn validate_host_port(key: &str, addr: &str) -> Result<String, ConfigError> {
     if wk_config::is_grpc_addr(addr) {
         Ok(addr.to_owned())
     } else {
-        Err(ConfigError::InvalidHostPort { key: key.to_owned(), value: addr.to_owned() })
+        Err(ConfigError::InvalidHostPort { key: key.to_owned() })
     }
 }
 

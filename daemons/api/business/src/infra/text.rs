@@ -2,8 +2,6 @@
 
 use std::hint::black_box;
 
-use reqwest::Url;
-
 pub use wk_types::hash::fnv1a64;
 
 /// RFC 3339 in UTC with as many fraction digits as needed: `2026-11-23T08:39:12.5Z`.
@@ -97,13 +95,6 @@ pub fn constant_time_eq(expected: &[u8], provided: &[u8]) -> bool {
         differs = black_box(differs | (byte ^ other));
     }
     differs == 0
-}
-
-/// Removes the parts of a URL that may be secret.
-pub fn redact_url(url: &str) -> String {
-    let Ok(url) = Url::parse(url) else { return String::new() };
-    let port = url.port().map(|port| format!(":{port}")).unwrap_or_default();
-    format!("{}://{}{port}{}", url.scheme(), url.host_str().unwrap_or_default(), url.path())
 }
 
 #[cfg(test)]

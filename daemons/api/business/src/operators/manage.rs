@@ -147,8 +147,7 @@ mod tests {
     const LOCALHOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
     fn open(data_dir: &std::path::Path, users: &[&str]) -> Authenticator {
-        let auth =
-            wk_config::Auth { users: users.iter().map(|user| Secret::new(*user)).collect(), ..Default::default() };
+        let auth = wk_config::Auth { users: users.iter().map(|user| Secret::new(*user)).collect() };
         Authenticator::open(&Config { data_dir: data_dir.display().to_string(), auth, ..Config::default() }, |_| {
             String::new()
         })

@@ -15,12 +15,11 @@ use axum::routing::{get, post};
 use tokio::time::timeout;
 use tonic::{Request, Status};
 use wk_business::audit_actions::Action;
-use wk_business::infra::text::redact_url;
 use wk_business::limits::MANAGER_PAGE_DEADLINE;
 use wk_business::metrics::LastResponse;
 use wk_business::operators::rights::RESOURCE_INSTALL;
 use wk_business::plugins;
-use wk_config::OnTimeout;
+use wk_config::{OnTimeout, SecretUrl};
 use wk_os::clock::unix_ms;
 use wk_proto::api::v1 as api;
 use wk_proto::api::v1::webhooks_server::Webhooks as _;
@@ -188,7 +187,7 @@ fn backend_hooks(pages: &Pages, ctx: &PageContext) -> Vec<BackendHook> {
         let [allowed, refused, changed, timeouts] = metrics.verdict_counts().map(|count| t.count(count));
         hooks.push(BackendHook {
             purpose: t.hook_purpose_send(),
-            url: redact_url(&before_send.url),
+            url: before_send.url.to_string(),
             state: if metrics.is_hook_unresponsive() {
                 Badge { severity: Severity::Critical, text: timeout_text.to_owned() }
             } else {
@@ -205,7 +204,7 @@ fn backend_hooks(pages: &Pages, ctx: &PageContext) -> Vec<BackendHook> {
             } else {
                 t.hook_purpose_members()
             },
-            url: redact_url(url),
+            url: url.to_string(),
             state: if metrics.is_datasource_unresponsive() {
                 down
             } else {
@@ -231,7 +230,7 @@ async fn install(State(pages): State<Pages>, form: PostedForm) -> Response {
     }
     let t = form.ctx.t;
     let url = form.field("url").trim().to_owned();
-    let action = Action::InstallPlugin { address: redact_url(&url).into() };
+    let action = Action::InstallPlugin { address: SecretUrl::from(url.as_str()).to_string().into() };
     let result = match plugins::install(&pages.plugins, url).await {
         Ok(installed) => t.plugin_installed(installed.name),
         Err(err) => t.plugin_not_installed(shorten(&err.to_string())),

@@ -13,7 +13,7 @@ use tokio::task::spawn_blocking;
 use wk_business::audit_actions::{Action, Channel, Details, Device, RestrictionTerms, Users};
 use wk_business::audit_log::{AuditLog, BACKEND_AUTHOR};
 use wk_business::error::{ApiError, WriteAttempted};
-use wk_business::infra::text::redact_url;
+use wk_config::SecretUrl;
 use wk_proto::{Reason, reasons};
 
 use super::Api;
@@ -218,7 +218,7 @@ fn format_field(name: &str, value: &Value) -> String {
             )
         }
         Some(items) => format!("{name} {}", items.iter().map(display_value).collect::<Vec<_>>().join(" ")),
-        None if name.eq_ignore_ascii_case("url") => format!("{name} {}", redact_url(&display_value(value))),
+        None if name.eq_ignore_ascii_case("url") => format!("{name} {}", SecretUrl::from(display_value(value))),
         None => format!("{name} {}", display_value(value)),
     }
 }
@@ -260,7 +260,7 @@ mod tests {
             (
                 "/plugin/install",
                 r#"{"Config":{"key":"hunter2"},"URL":"https://ann:hunter2@b/p.wkp?sig=hunter2"}"#,
-                "called /plugin/install: URL https://b/p.wkp",
+                "called /plugin/install: URL https://b",
             ),
             ("/tag/remove", "no", "called /tag/remove"),
         ] {

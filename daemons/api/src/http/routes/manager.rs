@@ -92,7 +92,7 @@ pub(super) async fn system_chart(State(api): State<Api>, query: Query) -> Handle
 async fn chart(api: &Api, query: &Query, series: Vec<ChartField>) -> HandlerResult {
     let now_s = unix_s();
     ok(&prometheus_charts::query_chart(
-        &api.config.monitoring.prometheus_url,
+        api.config.monitoring.prometheus_url.expose(),
         series,
         lenient_number(query.first("latest")),
         now_s,

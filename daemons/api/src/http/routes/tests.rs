@@ -395,7 +395,7 @@ fn validated_manager_router(api: Api, runtime_dir: &Path) -> Router {
 /// Configuration with two operators, without a data folder.
 fn config_with_operators() -> wk_config::Config {
     let users = ["ann:pwd:*", "guest:guest:[*:r]"].map(wk_config::Secret::new).to_vec();
-    let auth = wk_config::Auth { users, ..wk_config::Auth::default() };
+    let auth = wk_config::Auth { users };
     let jwt = wk_config::Jwt { secret: wk_config::Secret::new("key"), ..wk_config::Jwt::default() };
     wk_config::Config { auth, jwt, data_dir: "/nowhere".into(), ..wk_config::Config::default() }
 }

@@ -10,7 +10,7 @@ pub(super) fn check(config: &Config, sources: &KeySources, problems: &mut Vec<Pr
     check_items("alerts.receivers", &config.alerts.receivers, receiver_errors, sources, problems);
 }
 
-fn receiver_errors<'a>(receiver: &'a AlertReceiver, previous: &[AlertReceiver]) -> Vec<FieldError<'a>> {
+fn receiver_errors(receiver: &AlertReceiver, previous: &[AlertReceiver]) -> Vec<FieldError> {
     let kind = receiver.effective_kind();
     let url = receiver.url.expose();
     let bad_name = check_name(&receiver.name, "receiver", previous.iter().map(|other| other.name.as_str()));
@@ -29,23 +29,14 @@ fn receiver_errors<'a>(receiver: &'a AlertReceiver, previous: &[AlertReceiver]) 
         (AlertKind::Mail, _) | (_, []) => None,
         _ => Some("nothing: it is for mail, whose url begins with smtps://"),
     };
-    // Never show the URL, because anybody who knows it can post to the chat.
-    let masked_url = if url.is_empty() { "" } else { "***" };
-    let to = receiver.to.first().map_or("", String::as_str);
     let bad_from = if receiver.from.is_empty() || is_mailbox(&receiver.from) {
         None
     } else {
         Some("an address such as node@example.com")
     };
-    let other_errors = [
-        ("url", masked_url, bad_url),
-        ("secret", "***", bad_secret),
-        ("to", to, bad_to),
-        ("from", receiver.from.as_str(), bad_from),
-    ];
-    let other_errors =
-        other_errors.into_iter().filter_map(|(key, value, allowed)| Some((key, value, allowed?.to_owned())));
-    bad_name.map(|allowed| ("name", receiver.name.as_str(), allowed)).into_iter().chain(other_errors).collect()
+    let errors =
+        [("name", bad_name.as_deref()), ("url", bad_url), ("secret", bad_secret), ("to", bad_to), ("from", bad_from)];
+    errors.into_iter().filter_map(|(key, allowed)| Some((key, allowed?.to_owned()))).collect()
 }
 
 fn check_http_url(url: &str) -> Option<&'static str> {

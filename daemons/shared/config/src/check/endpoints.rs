@@ -3,7 +3,7 @@
 use crate::backend_addr::{is_grpc_addr, is_http_url};
 use crate::events::{ALL_EVENTS, DEFAULT_ENDPOINT};
 use crate::load::KeySources;
-use crate::problem::{Problem, Source, component_for_key};
+use crate::problem::{Problem, Source};
 use crate::schema::{Config, Endpoint};
 use crate::signing;
 use crate::value::Secret;
@@ -14,8 +14,8 @@ const ITEMS_MAX: usize = 16;
 const NAME_BYTES_MAX: usize = 32;
 const ENDPOINTS_KEY: &str = "webhook.endpoints";
 
-/// Key, value and the allowed values.
-pub(super) type FieldError<'a> = (&'static str, &'a str, String);
+/// Key and the allowed values.
+pub(super) type FieldError = (&'static str, String);
 
 pub(super) fn check(config: &Config, sources: &KeySources, problems: &mut Vec<Problem>) {
     check_items(ENDPOINTS_KEY, &config.webhook.endpoints, endpoint_errors, sources, problems);
@@ -25,26 +25,24 @@ pub(super) fn check(config: &Config, sources: &KeySources, problems: &mut Vec<Pr
 pub(super) fn check_items<T>(
     list_key: &str,
     items: &[T],
-    item_errors: for<'a> fn(&'a T, &[T]) -> Vec<FieldError<'a>>,
+    item_errors: fn(&T, &[T]) -> Vec<FieldError>,
     sources: &KeySources,
     problems: &mut Vec<Problem>,
 ) {
-    let mut refuse = |key: String, value: &str, allowed: String, source: Option<&Source>| {
-        let value = value.to_owned();
-        let source = source.cloned().unwrap_or_default();
-        problems.push(Problem { component: component_for_key(list_key), key, value, allowed, source });
+    let mut refuse = |key: &str, allowed: String, source: Option<&Source>| {
+        problems.push(Problem::new(key, allowed, source.cloned().unwrap_or_default()));
     };
     if items.len() > ITEMS_MAX {
-        refuse(list_key.to_owned(), &items.len().to_string(), format!("at most {ITEMS_MAX} of them"), None);
+        refuse(list_key, format!("at most {ITEMS_MAX} of them"), None);
     }
     for (index, item) in items.iter().enumerate() {
         let section = format!("{list_key}.{}", index + 1);
         // A missing key has no line, so the line of another key of the same item is reported.
         let prefix = format!("{section}.").to_ascii_lowercase();
         let item_source = sources.iter().filter(|(key, _)| key.starts_with(&prefix)).map(|(_, source)| source).min();
-        for (key, value, allowed) in item_errors(item, items.get(..index).unwrap_or_default()) {
+        for (key, allowed) in item_errors(item, items.get(..index).unwrap_or_default()) {
             let path = format!("{section}.{key}");
-            refuse(path.clone(), value, allowed, sources.get(&path.to_ascii_lowercase()).or(item_source));
+            refuse(&path, allowed, sources.get(&path.to_ascii_lowercase()).or(item_source));
         }
     }
 }
@@ -64,7 +62,7 @@ pub(super) fn check_name<'a>(name: &str, kind: &str, mut used_names: impl Iterat
     }
 }
 
-fn endpoint_errors<'a>(endpoint: &'a Endpoint, previous: &[Endpoint]) -> Vec<FieldError<'a>> {
+fn endpoint_errors(endpoint: &Endpoint, previous: &[Endpoint]) -> Vec<FieldError> {
     let mut errors = Vec::new();
     let name = endpoint.name.as_str();
     let allowed = if name.eq_ignore_ascii_case(DEFAULT_ENDPOINT) {
@@ -72,13 +70,14 @@ fn endpoint_errors<'a>(endpoint: &'a Endpoint, previous: &[Endpoint]) -> Vec<Fie
     } else {
         check_name(name, "endpoint", previous.iter().map(|other| other.name.as_str()))
     };
-    errors.extend(allowed.map(|allowed| ("name", name, allowed)));
-    if !is_endpoint_url(&endpoint.url) {
-        errors.push(("url", &endpoint.url, "http://…, https://… or grpc://host:port".to_owned()));
+    errors.extend(allowed.map(|allowed| ("name", allowed)));
+    if !is_endpoint_url(endpoint.url.expose()) {
+        errors.push(("url", "http://…, https://… or grpc://host:port".to_owned()));
     }
-    let unknown = endpoint.events.iter().filter(|event| !ALL_EVENTS.contains(&event.as_str()));
-    errors.extend(unknown.map(|event| ("events", event.as_str(), ALL_EVENTS.join(", "))));
-    errors.extend(check_secrets(&endpoint.secret).map(|allowed| ("secret", "***", allowed.to_owned())));
+    if endpoint.events.iter().any(|event| !ALL_EVENTS.contains(&event.as_str())) {
+        errors.push(("events", ALL_EVENTS.join(", ")));
+    }
+    errors.extend(check_secrets(&endpoint.secret).map(|allowed| ("secret", allowed.to_owned())));
     errors
 }
 

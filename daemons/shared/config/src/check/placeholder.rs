@@ -5,7 +5,7 @@ use std::slice::from_ref;
 use crate::env::env_var_name;
 use crate::schema::Config;
 use crate::secret_file::VAR_SUFFIX;
-use crate::value::Secret;
+use crate::value::{Secret, SecretUrl};
 
 /// Secrets that the documentation prints.
 const PUBLISHED_EXAMPLES: [&str; 2] = ["0f3c8a51b1c24d7e9a60c5b7d2e8f413", "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"];
@@ -28,7 +28,7 @@ const DELIMITERS: [(&str, &str); 4] = [("${", "}"), ("$(", ")"), ("{{", "}}"), (
 const SECRET_WORDS: [&str; 4] = ["KEY", "PASS", "SECRET", "TOKEN"];
 
 /// Refuses each secret that is an unexpanded variable, a placeholder, or an example from the documentation.
-pub(super) fn check(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
+pub(super) fn check(config: &Config, refuse: &mut dyn FnMut(&str, &str)) {
     let mut check = |key: &str, secrets: &[Secret]| {
         if secrets.iter().any(|secret| is_placeholder(secret.expose())) {
             let allowed = format!(
@@ -36,12 +36,13 @@ pub(super) fn check(config: &Config, refuse: &mut dyn FnMut(&str, String, &str))
                  {}{VAR_SUFFIX} can name a file with the secret",
                 env_var_name(key)
             );
-            refuse(key, "***".into(), &allowed);
+            refuse(key, &allowed);
         }
     };
     let passwords = config.auth.users.iter().filter_map(|user| user.expose().split(':').nth(1));
     let is_secret = |name: &str| SECRET_WORDS.iter().any(|word| name.to_ascii_uppercase().contains(word));
     let plugin_secrets = config.plugin.env.iter().filter(|var| is_secret(&var.name)).map(|var| var.value.clone());
+    let url = |url: &SecretUrl| [Secret::new(url.expose())];
     check("managerToken", from_ref(&config.manager_token));
     check("manager.password", from_ref(&config.manager.password));
     check("auth.users", &passwords.map(Secret::new).collect::<Vec<_>>());
@@ -49,12 +50,17 @@ pub(super) fn check(config: &Config, refuse: &mut dyn FnMut(&str, String, &str))
     check("clients.secret", &config.clients.secret);
     check("cluster.token", config.cluster.token.all());
     check("hooks.beforeSend.secret", &config.hooks.before_send.secret);
+    check("hooks.beforeSend.url", &url(&config.hooks.before_send.url));
+    check("webhook.httpAddr", &url(&config.webhook.http_addr));
+    check("agent.webhook.httpAddr", &url(&config.agent.webhook_http_addr));
+    check("datasource.addr", &url(&config.datasource.addr));
     check("plugin.env", &plugin_secrets.collect::<Vec<_>>());
     for (number, endpoint) in (1..).zip(&config.webhook.endpoints) {
         check(&format!("webhook.endpoints.{number}.secret"), &endpoint.secret);
+        check(&format!("webhook.endpoints.{number}.url"), &url(&endpoint.url));
     }
     for (number, receiver) in (1..).zip(&config.alerts.receivers) {
-        check(&format!("alerts.receivers.{number}.url"), from_ref(&receiver.url));
+        check(&format!("alerts.receivers.{number}.url"), &url(&receiver.url));
         check(&format!("alerts.receivers.{number}.secret"), &receiver.secret);
     }
 }
@@ -97,12 +103,14 @@ mod tests {
     #[test]
     fn every_secret_key_is_checked() {
         let mut count = 0;
-        for key in Config::all_keys().filter(|key| key != "benchApi.token") {
+        // These URLs protect nothing, and `plugin.install` has variables of its own.
+        let exempt = ["external.apiUrl", "trace.prometheusApiUrl", "plugin.install"];
+        for key in Config::all_keys().filter(|key| !exempt.contains(&key.as_str())) {
             let json = serde_json::to_string(&BTreeMap::from([(&key, "KEY=b:${VALUE}:*")])).unwrap();
             let Ok(config) = Config::from_json(&json) else { continue };
             if config.entries().contains(&(key.clone(), "***".into())) {
                 let mut refused = Vec::new();
-                check(&config, &mut |key, _, _| refused.push(key.to_owned()));
+                check(&config, &mut |key, _| refused.push(key.to_owned()));
                 assert_eq!(refused, [key]);
                 count += 1;
             }

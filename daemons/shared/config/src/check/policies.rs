@@ -5,7 +5,7 @@ use std::time::Duration;
 use wk_types::Daemon;
 
 use crate::load::KeySources;
-use crate::problem::{Problem, component_for_key};
+use crate::problem::Problem;
 use crate::schema::{Config, DaemonPolicy};
 use crate::value::Value;
 
@@ -54,13 +54,8 @@ pub(super) fn check(config: &Config, sources: &KeySources, problems: &mut Vec<Pr
             let (key, relation, other) =
                 if source(low.0).is_some() { (low, low_relation, high) } else { (high, high_relation, low) };
             let default_suffix = if source(other.0).is_some() { "" } else { " by default" };
-            problems.push(Problem {
-                component: component_for_key("supervisor"),
-                key: path(key.0),
-                value: key.1.show(),
-                allowed: format!("{relation} {}, which is {}{default_suffix}", path(other.0), other.1.show()),
-                source: source(key.0).cloned().unwrap_or_default(),
-            });
+            let allowed = format!("{relation} {}, which is {}{default_suffix}", path(other.0), other.1.show());
+            problems.push(Problem::new(&path(key.0), allowed, source(key.0).cloned().unwrap_or_default()));
         }
     }
 }

@@ -24,40 +24,25 @@ fn load_bytes(bytes: &[u8]) -> Result<LoadedConfig, ConfigError> {
 
 #[test]
 fn misplaced_key_gets_a_hint() {
+    let unindented = "external:\nip: 1.2.3.4\ntcpAddr: 1.2.3.4:5\n";
     for (text, expected) in [
-        (
-            "external:\nip: 1.2.3.4\ntcpAddr: 1.2.3.4:5\n",
-            "unknown key: ip (w.yaml:2), it belongs to external in line 1: indent it",
-        ),
-        (
-            "external:\nip: 1.2.3.4\ntcpAddr: 1.2.3.4:5\n",
-            "unknown key: tcpAddr (w.yaml:3), it belongs to external in line 1: indent it",
-        ),
+        (unindented, "ip is refused: expected a known key, it belongs to external in line 1: indent it (w.yaml:2)"),
+        (unindented, "it belongs to external in line 1: indent it (w.yaml:3)"),
         (
             "external:\nwsAddr: 127.0.0.1:5\n",
             "wsAddr (w.yaml:2) follows external in line 1 but is not in it: indent it if it belongs there",
         ),
         (
             "external:\n  webhook:\n    httpAddr: http://x\n",
-            "unknown key: external.webhook.httpAddr (w.yaml:3), webhook must not be indented: webhook.httpAddr",
+            "webhook must not be indented: webhook.httpAddr (w.yaml:3)",
         ),
-        (
-            "manager:\n  managerToken: x\n",
-            "unknown key: manager.managerToken (w.yaml:2), managerToken must not be indented",
-        ),
-        ("tcpAddr: 1.2.3.4:5\n", "unknown key: tcpAddr (w.yaml:1), did you mean external.tcpAddr or intranet.tcpAddr?"),
+        ("manager:\n  managerToken: x\n", "managerToken must not be indented"),
+        ("tcpAddr: 1.2.3.4:5\n", "did you mean external.tcpAddr or intranet.tcpAddr? (w.yaml:1)"),
         ("gateway:\n  frameBytes: 1MB\n", "expected a known key, did you mean limits.frameBytes? (w.yaml:2)"),
-        (
-            "external: 1.2.3.4\n",
-            "unknown key: external (w.yaml:1), it is a section: write its keys below it, indented, each as `key: \
-             value`",
-        ),
-        ("addr:\n  host: x\n", "unknown key: addr.host (w.yaml:2), addr takes a value and no keys"),
+        ("external: 1.2.3.4\n", "it is a section: write its keys below it, indented, each as `key: value` (w.yaml:1)"),
+        ("addr:\n  host: x\n", "addr is refused: expected a value and no keys"),
         ("tokenAuth: true\n", "did you mean tokenAuthOn?"),
-        (
-            "webhooks:\n  httpAddr: http://x\n",
-            "unknown key: webhooks.httpAddr (w.yaml:2), did you mean webhook.httpAddr?",
-        ),
+        ("webhooks:\n  httpAddr: http://x\n", "did you mean webhook.httpAddr? (w.yaml:2)"),
     ] {
         let output = diagnostics(text);
         assert!(output.contains(expected), "{text}{output}");
@@ -74,7 +59,7 @@ fn duplicate_section_warns_and_duplicate_key_fails() {
     assert!(diagnostics(text).contains("external occurs twice, in lines 1 and 4 of w.yaml: both are used; merge them"));
     assert!(
         diagnostics("managerToken: a\nmanagerToken: b\n")
-            .contains("managerToken = \"***\" is refused: expected each key once; it is in line 1 as well (w.yaml:2)")
+            .contains("managerToken is refused: expected each key once; it is in line 1 as well (w.yaml:2)")
     );
 }
 
@@ -82,9 +67,9 @@ fn duplicate_section_warns_and_duplicate_key_fails() {
 fn typos_are_reported_with_other_problems() {
     let output = diagnostics("mode: debug\ntokenAuthOn：true\nexternal:\n\tip: 1.2.3.4\nconnIdleTime: 5x\n");
     for part in [
-        "： (U+FF1A) in place of :; write `tokenAuthOn: true` (w.yaml:2)",
-        "a tab before the key; write `  ip: 1.2.3.4` (w.yaml:4)",
-        "connIdleTime = \"5x\" is refused",
+        "： (U+FF1A) in place of :; write `tokenAuthOn: …` (w.yaml:2)",
+        "a tab before the key; write `  ip: …` (w.yaml:4)",
+        "connIdleTime is refused",
     ] {
         assert!(output.contains(part), "{part}\n{output}");
     }
@@ -95,16 +80,16 @@ fn typos_are_reported_with_other_problems() {
 #[test]
 fn reports_typos_that_parse_as_valid_yaml() {
     for (text, expected) in [
-        ("external:\n  ip:1.2.3.4\n", "no space after the colon; write `  ip: 1.2.3.4` (w.yaml:2)"),
-        ("managerUID: boss\n  tokenAuthOn:true\n", "no space after the colon; write `  tokenAuthOn: true` (w.yaml:2)"),
+        ("external:\n  ip:1.2.3.4\n", "no space after the colon; write `  ip: …` (w.yaml:2)"),
+        ("managerUID: boss\n  tokenAuthOn:true\n", "no space after the colon; write `  tokenAuthOn: …` (w.yaml:2)"),
         ("demo:\n  on: false\n\u{3000}\u{3000}x: 1\nmanager:\n  on: true\n", "w.yaml:3"),
-        ("rootDir: “/data”\n", "write `rootDir: \"/data\"` (w.yaml:1)"),
+        ("rootDir: “/data”\n", "write `rootDir: …` (w.yaml:1)"),
         (
             "tokenAuthOn: “true”\n",
             "expected true or false; “ (U+201C) in place of \", ” (U+201D) in place of \"; write \
-             `tokenAuthOn: \"true\"` (w.yaml:1)",
+             `tokenAuthOn: …` (w.yaml:1)",
         ),
-        ("connIdleTime: ５m\n", "write `connIdleTime: 5m` (w.yaml:1)"),
+        ("connIdleTime: ５m\n", "write `connIdleTime: …` (w.yaml:1)"),
     ] {
         let output = diagnostics(text);
         assert!(output.contains(expected), "{text}{output}");
@@ -137,12 +122,13 @@ fn yaml_error_includes_advice() {
     for (text, expected) in [
         (
             "external:\n  ip: 1.2.3.4\n   tcpAddr: 1.2.3.4:5\n",
-            "in `tcpAddr: 1.2.3.4:5`; begin all keys of a section in the same column",
+            "at the key tcpAddr: begin all keys of a section in the same column",
         ),
-        ("managerToken: @abc\n", "; put the value in quotes (w.yaml:1)"),
-        ("rootDir: \"C:\\data\"\n", "in `rootDir: \"C:\\data\"`; put the value in single quotes"),
+        ("managerToken: @abc\n", "at the key managerToken: put the value in quotes (w.yaml:1)"),
+        ("rootDir: \"C:\\data\"\n", "at the key rootDir: put the value in single quotes"),
         ("mode: \"release\naddr: x\n", "end the value with the quote that it begins with"),
-        ("mode = release\naddr=1.2.3.4:5\n", "= in place of :; write `addr: 1.2.3.4:5` (w.yaml:2)"),
+        ("mode: debug\n---\nmode: test\n", "a second document"),
+        ("mode = release\naddr=1.2.3.4:5\n", "= in place of :; write `addr: …` (w.yaml:2)"),
     ] {
         let output = diagnostics(text);
         assert!(output.contains(expected), "{text}{output}");
@@ -163,13 +149,12 @@ fn unknown_encoding_error_names_the_line() {
         load_bytes(&GB18030.encode("# 数据\nmode: debug # 模式\nrootDir: /数据\nmanagerToken: 密\n").0).unwrap_err();
     let sources: Vec<_> = error.problems.iter().map(|p| p.source.to_string()).collect();
     assert_eq!(sources, ["w.yaml:3", "w.yaml:4"], "{error}");
-    assert!(error.to_string().contains("`rootDir: /数据` as gb18030"), "{error}");
+    assert!(error.to_string().contains("not UTF-8 at the key rootDir: save the file"), "{error}");
     assert!(!error.to_string().contains('密'), "{error}");
     let error = load_bytes(&WINDOWS_1252.encode("webhook:\n  focusEvents:\n    - a\n    - café\n").0).unwrap_err();
-    assert!(error.to_string().contains("`- café` as windows-1252"), "{error}");
     assert!(error.problems[0].source == Source::File("w.yaml:4".into()), "{error}");
     let error = load_bytes(&GB18030.encode("# 数据\ntokenAuthOn：true\n").0).unwrap_err();
-    assert!(error.to_string().contains("`tokenAuthOn：true` as gb18030"), "{error}");
+    assert!(error.to_string().contains("at the key tokenAuthOn"), "{error}");
     assert!(load_bytes(&vec![b'#'; FILE_BYTES_MAX + 1]).unwrap_err().to_string().contains("larger than 1 MB"));
     assert!(load_bytes(b"mode: debug\naddr: x\0\0\0").unwrap_err().to_string().contains("a zero byte"));
 }
@@ -186,7 +171,7 @@ fn list_items_with_spaces_survive_json() {
 #[test]
 fn warns_about_unknown_auth_resource() {
     assert!(diagnostics("auth: {users: [\"gus:x:[*:r,text:none]\"]}\n").contains(
-        "auth.users: there is no resource \"text\"; there are *, node, people, operators, texts, slotMigrate"
+        "auth.users: entry 1 names an unknown resource; there are *, node, people, operators, texts, slotMigrate"
     ));
     assert!(!diagnostics("auth: {users: [\"gus:x:[*:r, Texts:none]\"]}\n").contains("auth.users"));
 }

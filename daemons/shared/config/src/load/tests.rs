@@ -3,7 +3,10 @@ use std::time::Duration;
 use super::*;
 use crate::{ByteSize, KeepZero, ListenAddr};
 
+mod misspellings;
+mod original;
 mod receivers;
+mod secrets;
 mod warnings;
 mod zero;
 
@@ -18,7 +21,7 @@ fn load_with_env(text: &str, env: &[(&str, &str)]) -> Result<LoadedConfig, Confi
 #[test]
 fn shipped_file_behaves_like_an_empty_file_in_every_mode() {
     let switches = [
-        ("WK_TOKENAUTHON", "true"),
+        ("WK_TOKENAUTHON", "false"),
         ("WK_MANAGERTOKEN", "t"),
         ("WK_HTTPSONLY", "true"),
         ("WK_CONTAINER", "1"),
@@ -46,8 +49,8 @@ fn every_key_is_in_the_shipped_file() {
     let is_listed = |needle: &str| lines.iter().any(|line| line.starts_with(&format!("{needle}:")));
     // Keys of the original that have no effect.
     let has_no_effect = |key: &String| {
-        let prefixes = ["wssConfig.", "trace."];
-        prefixes.iter().chain(&crate::unused::UNUSED_SCHEMA_KEYS).any(|part| key.starts_with(part))
+        let prefixes = ["wssConfig.", "stress", "logger.traceOn", "cluster.slotReplica", "cluster.channelReplica"];
+        prefixes.iter().any(|part| key.starts_with(part))
     };
     // The file shows one daemon and one channel type as an example for all.
     let keys = Config::all_keys().map(|key| key.replace(".1.", "."));
@@ -109,7 +112,7 @@ fn invalid_cluster_address_names_component_and_key() {
         (problem.component, problem.key.as_str(), problem.source.to_string().as_str()),
         ("cluster", "cluster.addr", "wukongim.yaml:3")
     );
-    assert!(err.to_string().contains("cluster: cluster.addr = \"invalid-address\""), "{err}");
+    assert!(err.to_string().contains("cluster: cluster.addr is refused"), "{err}");
 }
 
 #[test]
@@ -134,9 +137,9 @@ fn unknown_keys_warn_unless_strict() {
 
 #[test]
 fn unknown_env_var_warns_once() {
-    let env = [("WK_INSTANCE", "x"), ("WK_LOG", "debug"), ("WK_GATEWY_SUBREACTORS", "2"), ("WK_LOGGER_LEVEL", "2")];
+    let env = [("WK_INSTANCE", "x"), ("WK_LOG", "debug"), ("WK_WEATHER", "2"), ("WK_LOGGER_LEVEL", "2")];
     let loaded = load_with_env("tokenAuthOn: true\ncustomerService: {visitorsOn: false}", &env).unwrap();
-    assert_eq!(loaded.warnings, ["no effect: environment WK_GATEWY_SUBREACTORS"]);
+    assert_eq!(loaded.warnings, ["no effect: environment WK_WEATHER"]);
     assert_eq!(loaded.config.logger.level, crate::LogLevel::Info);
 }
 
@@ -174,10 +177,8 @@ fn warns_about_insecure_access() {
     let warns =
         |text: &str, needle: &str| load_yaml(text).unwrap().warnings.iter().any(|warning| warning.contains(needle));
     for (file, needle, should_warn) in [
-        ("tokenAuthOn: true", "customerService.visitorsOn: false", true),
-        ("tokenAuthOn: true\ncustomerService: {visitorsOn: false}", "___vstr", false),
-        ("tokenAuthOn: true\ncustomerService: {visitorsOn: true}", "___vstr", false),
-        ("tokenAuthOn: true\nstress: true", "stress is on", true),
+        ("tokenAuthOn: false", "without a verified token", true),
+        ("", "without a verified token", false),
         ("managerToken: t", "reach httpAddr and manager.addr without TLS", true),
         ("managerToken: t\nhttpsOnly: true", "without TLS", false),
         ("managerToken: t\nhttpAddr: 0.0.0.0:5001\nmanager: {addr: 127.0.0.1:5300}", "without TLS", false),
@@ -194,8 +195,7 @@ fn clients_port_requires_token_auth() {
     let refused_keys =
         |text: &str| load_yaml(text).unwrap_err().problems.into_iter().map(|problem| problem.key).collect::<Vec<_>>();
     for text in [
-        "clients: {addr: 0.0.0.0:5400}",
-        "tokenAuthOn: true\nstress: true\nclients: {addr: 0.0.0.0:5400}",
+        "tokenAuthOn: false\nclients: {addr: 0.0.0.0:5400}",
         "tokenAuthOn: true\nclients: {addr: 0.0.0.0:5400, tls: true}",
         "tokenAuthOn: true\nclients: {addr: 0.0.0.0:5200}",
     ] {
@@ -235,33 +235,15 @@ fn webhook_retry_max_count_accepts_zero() {
 }
 
 #[test]
-fn container_binds_all_addresses_by_default() {
-    let in_container = |text| {
-        load(&Inputs {
-            file: Some(("wk.yaml", text)),
-            env: Env::from_pairs([("WK_CONTAINER", "1")]),
-            ..Inputs::default()
-        })
-        .unwrap()
-    };
-    let open = in_container("");
-    assert_eq!((open.config.http_addr, open.config.manager.addr), (ListenAddr::any(5001), ListenAddr::any(5300)));
-    assert!(!open.warnings.iter().any(|w| w.contains("WK_CONTAINER")), "{:?}", open.warnings);
-    assert!(
-        in_container("httpAddr: 127.0.0.1:5001\n").config.http_addr.0.ip().is_loopback(),
-        "an explicit address is kept"
-    );
-}
-
-#[test]
 fn parses_lists_from_yaml_and_env() {
     let nodes = "1001@10.0.0.1:11110 1002@10.0.0.2:11110";
-    let from_env = load_with_env("mode: release", &[("WK_CLUSTER_INITNODES", nodes)]).unwrap().config;
-    let from_file =
-        load_yaml("cluster:\n  initNodes:\n    - 1001@10.0.0.1:11110\n    - \"1002@10.0.0.2\"\n").unwrap().config;
+    let token = ("WK_CLUSTER_TOKEN", "sixteen letters.");
+    let from_env = load_with_env("mode: release", &[("WK_CLUSTER_INITNODES", nodes), token]).unwrap().config;
+    let text = "cluster:\n  initNodes:\n    - 1001@10.0.0.1:11110\n    - \"1002@10.0.0.2\"\n";
+    let from_file = load_with_env(text, &[token]).unwrap().config;
     assert_eq!(from_env.cluster.init_nodes, from_file.cluster.init_nodes);
     assert_eq!(from_env.cluster.init_nodes.len(), 2);
-    let seeds = load_yaml("cluster: {seed: \"1002@10.0.0.2:1\"}").unwrap().config.cluster.seed;
+    let seeds = load_with_env("cluster: {seed: \"1002@10.0.0.2:1\"}", &[token]).unwrap().config.cluster.seed;
     assert_eq!(seeds.len(), 1);
 }
 
@@ -346,7 +328,7 @@ fn tls_and_wss_config_share_one_certificate() {
     );
 }
 
-/// All invalid numbers of a policy are reported together, each with its key, value, allowed values, and line.
+/// All invalid numbers of a policy are reported together, each with its key, allowed values, and line.
 #[test]
 fn reports_all_invalid_policy_values() {
     let text = "supervisor:\n  daemons:\n    api:\n      backoff: {base: 0, factor: 0.5, jitter: 1.5, resetAfter: \
@@ -356,21 +338,21 @@ fn reports_all_invalid_policy_values() {
     let error = load_yaml(text).unwrap_err().to_string();
     let prefix = "supervisor: supervisor.daemons";
     for expected in [
-        "api.backoff.base = \"0\" is refused: expected 1ms to 1h (wukongim.yaml:4)",
-        "api.backoff.factor = \"0.5\" is refused: expected 1 to 100 (wukongim.yaml:4)",
-        "api.backoff.jitter = \"1.5\" is refused: expected 0 to 1 (wukongim.yaml:4)",
-        "api.backoff.resetAfter = \"0s\" is refused: expected 1s to 168h (wukongim.yaml:4)",
-        "api.liveness.period = \"0\" is refused: expected 100ms to 1h (wukongim.yaml:5)",
-        "api.liveness.failures = \"0\" is refused: expected 1 to 100 (wukongim.yaml:5)",
-        "gateway.backoff.base = \"1m\" is refused: expected at most supervisor.daemons.gateway.backoff.cap, which is \
+        "api.backoff.base is refused: expected 1ms to 1h (wukongim.yaml:4)",
+        "api.backoff.factor is refused: expected 1 to 100 (wukongim.yaml:4)",
+        "api.backoff.jitter is refused: expected 0 to 1 (wukongim.yaml:4)",
+        "api.backoff.resetAfter is refused: expected 1s to 168h (wukongim.yaml:4)",
+        "api.liveness.period is refused: expected 100ms to 1h (wukongim.yaml:5)",
+        "api.liveness.failures is refused: expected 1 to 100 (wukongim.yaml:5)",
+        "gateway.backoff.base is refused: expected at most supervisor.daemons.gateway.backoff.cap, which is \
          30s by default (wukongim.yaml:7)",
-        "gateway.liveness.period = \"500ms\" is refused: expected more than \
+        "gateway.liveness.period is refused: expected more than \
          supervisor.daemons.gateway.liveness.timeout, which is 2s by default (wukongim.yaml:8)",
-        "gateway.liveness.tiemout = \"1s\" is refused: expected a known key, did you mean \
+        "gateway.liveness.tiemout is refused: expected a known key, did you mean \
          supervisor.daemons.gateway.liveness.timeout? (wukongim.yaml:8)",
-        "worker.push.backoff.base = \"10s\" is refused: expected at most supervisor.daemons.worker.push.backoff.cap, \
+        "worker.push.backoff.base is refused: expected at most supervisor.daemons.worker.push.backoff.cap, \
          which is 1s (wukongim.yaml:10)",
-        "worker.push.liveness.timeout = \"10s\" is refused: expected less than \
+        "worker.push.liveness.timeout is refused: expected less than \
          supervisor.daemons.worker.push.liveness.period, which is 10s by default (wukongim.yaml:11)",
     ] {
         assert!(error.contains(&format!("{prefix}.{expected}")), "{expected} is missing in\n{error}");
@@ -405,7 +387,8 @@ fn rejects_conflicting_keys() {
         ("wsAddr: 0.0.0.0:5100", "wsAddr"),
         ("wssAddr: 0.0.0.0:5210", "wssAddr"),
         ("httpsAddr: 0.0.0.0:5200\ntls: {certFile: /c}", "httpsAddr"),
-        ("cluster: {initNodes: [\"7@a:1\"]}", "cluster.initNodes"),
+        ("cluster: {initNodes: [\"7@a:1\", \"8@b:1\"]}", "cluster.token"),
+        ("stress: true", "stress"),
         ("auth: {users: [\"____manager:x:*\"]}", "auth.users"),
         ("webhook: {httpAddr: \"b:8080/webhook\"}", "webhook.httpAddr"),
         ("webhook: {grpcAddr: \"http://b:6979\"}", "webhook.grpcAddr"),
@@ -434,7 +417,7 @@ fn offline_after_needs_token_auth_and_retries() {
         warnings.into_iter().filter(|warning| warning.contains("webhook.offlineAfter")).count()
     };
     assert_eq!(warning_count("tokenAuthOn: true\nwebhook: {offlineAfter: 3m}"), 0);
-    assert_eq!(warning_count("webhook: {offlineAfter: 10s}"), 1);
+    assert_eq!(warning_count("tokenAuthOn: false\nwebhook: {offlineAfter: 10s}"), 1);
     assert_eq!(warning_count("tokenAuthOn: true\nwebhook: {offlineAfter: 10s}\nmessageRetry: {interval: 1s}"), 1);
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{hours, secs};
 use crate::reload::{API, restart};
-use crate::value::{Secret, named_enum};
+use crate::value::{Secret, SecretUrl, named_enum};
 
 named_enum! {
     /// Language of the alerts.
@@ -68,7 +68,7 @@ section! {
         /// Name of at most 32 letters from a to z, digits, `-` and `_`.
         name: String = String::new(), "name" => restart(API);
         /// URL of a chat or webhook; `smtps://user:password@host` for mail.
-        url: Secret = Secret::default(), "url" => restart(API);
+        url: SecretUrl = SecretUrl::default(), "url" => restart(API);
         /// Format: `webhook`, `slack` (also for Mattermost), `feishu`, `dingtalk`, `wecom`, `mail`, or `auto`: derived
         /// from `url`.
         kind: AlertKind = AlertKind::Auto, "kind" => restart(API);

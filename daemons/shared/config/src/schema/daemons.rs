@@ -9,8 +9,8 @@ use crate::reload::{
     ALL, API, CHANNEL, CLUSTER, GATEWAY, LIVE, NO_DAEMON, PLUGIN_HOST, THIS_DAEMON, USER, WORKERS, pinned, restart,
 };
 use crate::value::{
-    ByteSize, ClusterTokens, HostPort, KeepZero, ListenAddr, NodeIdSetting, Orphans, PeerNode, PoolSize, Restart, Role,
-    Secret, named_enum,
+    ByteSize, ClusterTokens, HostPort, KeepZero, ListenAddr, NodeIdSetting, Orphans, PeerNode, PoolSize, Restart,
+    SecretUrl, named_enum,
 };
 
 section! {
@@ -28,9 +28,6 @@ section! {
         /// With `wkctl nodes copies 3` or `5`: time for which a node must be down before other nodes get its replicas.
         /// Not set, or 0: never.
         replace_after: Option<Duration> = None, "replaceAfter", secs(1)..=hours(30 * 24) => restart(ALL);
-        /// No effect: nodes forward requests to each other through `cluster.addr`. It is accepted so that files of the
-        /// original load.
-        api_url: String = String::new(), "apiUrl" => restart(ALL);
         /// Initial members, each as `id@host:port` or `host:port`; not set: a cluster of one node. Other nodes use them
         /// as seeds.
         init_nodes: Vec<PeerNode> = Vec::new(), "initNodes" => restart(ALL);
@@ -39,25 +36,14 @@ section! {
         /// Secret by which nodes authenticate each other. It has at least 16 characters and is the same on all nodes.
         /// Several nodes need it. To change the token, give a list of two: the node sends the first and accepts both.
         token: ClusterTokens = ClusterTokens::default(), "token" => restart(ALL);
-        /// No effect: every node keeps replicas. The values `replica` and `proxy` are accepted so that files of the
-        /// original load.
-        role: Role = Role::Replica, "role" => restart(ALL);
-        /// No effect: there are always 1024 buckets. It is accepted so that files of the original load.
-        slot_count: u32 = 1024, "slotCount", 1..=65_536 => restart(ALL);
         /// Number of shards. It is only read when the cluster is created.
         slot_group_count: u32 = 16, "slotGroupCount", 1..=1024 => restart(ALL);
         /// No effect: every node has all users, channels and conversations. It is accepted so that files of the
         /// original load, and `/cluster/info` returns the value.
-        slot_replica_count: u32 = 3, "slotReplicaCount", 1..=7 => restart(ALL);
+        slot_replica_count: u32 = 3, "slotReplicaCount" => restart(ALL);
         /// No effect: `wkctl nodes copies` sets how many nodes keep each message. It is accepted so that files of the
         /// original load, and `/cluster/info` returns the value.
-        channel_replica_count: u32 = 3, "channelReplicaCount", 1..=7 => restart(ALL);
-        /// No effect: requests between nodes have their own timeouts. It is accepted so that files of the original
-        /// load.
-        req_timeout: Duration = secs(10), "reqTimeout", millis(100)..=secs(60) => restart(ALL);
-        /// No effect: a node counts as unreachable after 2s. It is accepted so that files of the original load, where
-        /// it sets this timeout in ticks of 150 ms.
-        pong_max_tick: u32 = 30, "pongMaxTick", 1..=10_000 => restart(ALL);
+        channel_replica_count: u32 = 3, "channelReplicaCount" => restart(ALL);
         /// True: connections between nodes are not encrypted.
         insecure: bool = false, "insecure" => restart(ALL);
         /// Number of threads for the raft groups. 0 or not set: 1 on a machine with up to 3 cores, otherwise a quarter
@@ -112,7 +98,7 @@ section! {
     /// Data about messages and charts for operators.
     Trace {
         /// URL of the Prometheus server for the manager's charts.
-        prometheus_api_url: String = String::new(), "prometheusApiUrl" => restart(API);
+        prometheus_api_url: SecretUrl = SecretUrl::default(), "prometheusApiUrl" => restart(API);
         /// True: the trace of each message through the node is recorded for the manager.
         messages: bool = false, "messages" => restart(ALL);
     }
@@ -133,15 +119,6 @@ section! {
             => restart(CLUSTER | WORKERS);
         /// Maximum number of waiting messages for each channel.
         queue_messages: u32 = 4096, "queueMessages", 1..=1_000_000 => restart(CLUSTER | WORKERS);
-    }
-}
-
-section! {
-    /// Membership.
-    Membership {
-        /// No effect: the cluster chooses its voters itself. It is accepted because the example file has always had it,
-        /// so that copies of that file load.
-        auto_join: bool = true, "autoJoin" => restart(CLUSTER);
     }
 }
 
@@ -445,16 +422,6 @@ section! {
         timeout: KeepZero<Duration> = KeepZero(secs(2)), "timeout", KeepZero(millis(10))..=KeepZero(secs(600)) => LIVE;
         /// Number of missed checks in a row after which the daemon counts as hung and is restarted.
         failures: KeepZero<u16> = KeepZero(3), "failures", KeepZero(1)..=KeepZero(100) => LIVE;
-    }
-}
-
-section! {
-    /// A section without an effect. The load generator uses the ordinary API.
-    BenchApi {
-        /// No effect. It is accepted because the example file has always had it, so that copies of that file load.
-        on: bool = false, "on" => restart(API);
-        /// No effect. It is accepted so that existing files with this section load.
-        token: Secret = Secret::default(), "token" => restart(API);
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{millis, secs};
 use crate::reload::{API, CHANNEL, CLUSTER, restart};
-use crate::value::{ListItem, Secret, named_enum};
+use crate::value::{ListItem, Secret, SecretUrl, named_enum};
 
 named_enum! {
     /// Handling of a message when a hook does not respond.
@@ -62,7 +62,7 @@ section! {
     /// Asks the backend before a message is stored.
     BeforeSend {
         /// URL of the backend; not set: it is not asked.
-        url: String = String::new(), "url" => restart(CLUSTER | API | CHANNEL);
+        url: SecretUrl = SecretUrl::default(), "url" => restart(CLUSTER | API | CHANNEL);
         /// Channel types whose messages are sent to the backend; not set: all.
         channel_types: Vec<u8> = Vec::new(), "channelTypes" => restart(API | CHANNEL);
         /// Timeout of the response.

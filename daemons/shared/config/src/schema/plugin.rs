@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::{millis, secs};
+use super::{TIME_MAX, millis, secs};
 use crate::reload::{API, CHANNEL, CLUSTER, PLUGIN_HOST, restart};
-use crate::value::{ByteSize, ListItem, Secret, named_enum};
+use crate::value::{ByteSize, ListItem, Secret, SecretUrl, named_enum};
 
 named_enum! {
     /// Order in which plugins see a message.
@@ -34,7 +34,7 @@ section! {
         /// Environment variables for plugins, as `<name>=<value>`.
         env: Vec<EnvVar> = Vec::new(), "env" => restart(CHANNEL | PLUGIN_HOST);
         /// Timeout for one plugin to check a message before it is sent.
-        timeout: Duration = secs(1), "timeout", millis(10)..=secs(60) => restart(CHANNEL | PLUGIN_HOST);
+        timeout: Duration = secs(1), "timeout", millis(10)..=TIME_MAX => restart(CHANNEL | PLUGIN_HOST);
         /// Timeout for all plugins together to check a message before it is sent.
         send_budget: Duration = secs(2), "sendBudget", millis(10)..=secs(4) => restart(CHANNEL | PLUGIN_HOST);
         /// Order in which plugins are asked. `desc`: the largest priority first. `legacy`: the smallest first.
@@ -61,7 +61,7 @@ section! {
         /// Socket to which plugins connect; not set: inside the runtime folder.
         socket_path: String = String::new(), "socketPath" => restart(CHANNEL | PLUGIN_HOST);
         /// URLs of plugins that are installed at the start.
-        install: Vec<String> = Vec::new(), "install" => restart(CHANNEL | PLUGIN_HOST);
+        install: Vec<SecretUrl> = Vec::new(), "install" => restart(CHANNEL | PLUGIN_HOST);
     }
 }
 

@@ -4,25 +4,24 @@ use std::time::Duration;
 
 use super::{TIME_MAX, hours, millis, secs};
 use crate::reload::{API, PLUGIN_HOST, PUSH, USER, restart};
-use crate::value::{KeepZero, Secret};
+use crate::value::{KeepZero, Secret, SecretUrl};
 
 section! {
     /// Backends that get events.
     Webhook {
         /// URL of the endpoint `default`; not set: no endpoint over HTTP.
-        http_addr: String = String::new(), "httpAddr" => restart(API | USER | PUSH);
+        http_addr: SecretUrl = SecretUrl::default(), "httpAddr" => restart(API | USER | PUSH);
         /// Address of the endpoint `default` for gRPC. If set, it is used instead of `httpAddr`.
         grpc_addr: String = String::new(), "grpcAddr" => restart(API | USER | PUSH);
         /// Maximum time for which messages are collected for one `msg.notify` request.
-        msg_notify_event_push_interval: Duration = millis(500), "msgNotifyEventPushInterval", millis(1)..=hours(1)
+        msg_notify_event_push_interval: Duration = millis(500), "msgNotifyEventPushInterval", millis(1)..=TIME_MAX
             => restart(API | USER | PUSH);
         /// Maximum number of messages in one `msg.notify` request.
-        msg_notify_event_count_per_push: u32 = 100, "msgNotifyEventCountPerPush", 1..=10_000
-            => restart(API | USER | PUSH);
+        msg_notify_event_count_per_push: u32 = 100, "msgNotifyEventCountPerPush" => restart(API | USER | PUSH);
         /// An event becomes a dead letter after this many refusals, if the backend accepts other events in between; 0:
         /// never.
-        msg_notify_event_retry_max_count: KeepZero<u32> = KeepZero(5), "msgNotifyEventRetryMaxCount",
-            KeepZero(0)..=KeepZero(1000) => restart(API | USER | PUSH);
+        msg_notify_event_retry_max_count: KeepZero<u32> = KeepZero(5), "msgNotifyEventRetryMaxCount"
+            => restart(API | USER | PUSH);
         /// Events for the endpoint `default`; not set: `msg.notify`, `msg.offline` and `user.onlinestatus`, but not
         /// `msg.updated`.
         focus_events: Vec<String> = Vec::new(), "focusEvents" => restart(API | USER | PUSH);
@@ -52,7 +51,7 @@ section! {
         /// Name of at most 32 letters from a to z, digits, `-` and `_`.
         name: String = String::new(), "name" => restart(API | USER | PUSH);
         /// URL of the endpoint; `grpc://host:port` for gRPC.
-        url: String = String::new(), "url" => restart(API | USER | PUSH);
+        url: SecretUrl = SecretUrl::default(), "url" => restart(API | USER | PUSH);
         /// Events for this endpoint, with the same default as `webhook.focusEvents`.
         events: Vec<String> = Vec::new(), "events" => restart(API | USER | PUSH);
         /// Channel types whose messages are sent to this endpoint; not set: all.

@@ -42,9 +42,6 @@ impl Value for ClusterTokens {
     fn show(&self) -> String {
         self.0.iter().map(Secret::expose).collect::<Vec<_>>().join(&ITEM_TERMINATOR.to_string())
     }
-    fn is_secret(&self) -> bool {
-        !self.is_empty()
-    }
     fn secret_kind(&self) -> Option<SecretKind> {
         Some(SecretKind::List)
     }

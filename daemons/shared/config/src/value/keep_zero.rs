@@ -22,9 +22,6 @@ impl<T: Value + Default> Value for KeepZero<T> {
     fn show(&self) -> String {
         self.0.show()
     }
-    fn is_secret(&self) -> bool {
-        self.0.is_secret()
-    }
     fn blank(&self) -> Box<dyn Value> {
         Box::<Self>::default()
     }

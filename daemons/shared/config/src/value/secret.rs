@@ -42,9 +42,6 @@ impl Value for Secret {
     fn show(&self) -> String {
         self.0.clone()
     }
-    fn is_secret(&self) -> bool {
-        !self.0.is_empty()
-    }
     fn secret_kind(&self) -> Option<SecretKind> {
         Some(SecretKind::Single)
     }

@@ -83,7 +83,7 @@ async fn named_endpoint_accepts_2xx_and_stops_after_many_410s() {
     let statuses = [&[204, 202, 410, 410, 200][..], &[410; WEBHOOK_410_THRESHOLD], &[410, 200, 200, 410, 200]].concat();
     let (url, received) = start_backend(statuses.leak()).await;
     let endpoint = |name: &str| {
-        let address = EndpointAddress::Http(format!("{url}/hook"));
+        let address = EndpointAddress::Http(format!("{url}/hook").into());
         Endpoint::open(
             &config::Endpoint { address, ..endpoint_config(name) },
             &ApiMetrics::new(&wk_telemetry::Metrics::new()),

@@ -20,7 +20,7 @@ fn message() -> AlertMessage {
 
 fn receiver(kind: AlertKind, url: String, secret: &str) -> AlertReceiver {
     let secret = [secret].iter().filter(|secret| !secret.is_empty()).map(|secret| Secret::new(*secret)).collect();
-    AlertReceiver { name: "a".into(), url: Secret::new(url), kind, secret, ..AlertReceiver::default() }
+    AlertReceiver { name: "a".into(), url: url.into(), kind, secret, ..AlertReceiver::default() }
 }
 
 /// Accepts one request and sends this answer. Returns the request's path, headers and body.

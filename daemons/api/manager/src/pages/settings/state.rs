@@ -195,10 +195,10 @@ mod tests {
         assert_eq!(heading_for(&status, &dry_run).title, "The file has changes that are not applied yet");
         (dry_run.code, dry_run.message) = (78, "configuration refused".into());
         assert_eq!(heading_for(&status, &dry_run).problems, ["configuration refused"]);
-        dry_run.problems = vec!["gateway: connIdleTime = \"x\" is refused: expected 1s to 24h (w.yaml:3)".into()];
+        dry_run.problems = vec!["gateway: connIdleTime is refused: expected 1s to 24h (w.yaml:3)".into()];
         assert_eq!(
             heading_for(&status, &dry_run).problems,
-            ["gateway: connIdleTime = \"x\" is refused: expected 1s to 24h (w.yaml:3)"]
+            ["gateway: connIdleTime is refused: expected 1s to 24h (w.yaml:3)"]
         );
         let root = pb::Setting {
             key: "rootDir".into(),

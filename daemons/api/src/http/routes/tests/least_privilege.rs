@@ -46,10 +46,7 @@ impl ManagerPort {
     /// Opens the port in a browser where an operator with these rights has signed in. The node has a manager token.
     async fn with_rights(rights: &str) -> (Self, String) {
         let (mut server, admin) = admin::server_with_admin("boss");
-        let auth = wk_config::Auth {
-            users: vec![wk_config::Secret::new(format!("clerk:clerk:{rights}"))],
-            ..wk_config::Auth::default()
-        };
+        let auth = wk_config::Auth { users: vec![wk_config::Secret::new(format!("clerk:clerk:{rights}"))] };
         server.api.authenticator = Arc::new(Authenticator::open(
             &wk_config::Config { auth, ..config_with_operators() },
             action_text::in_english,

@@ -19,10 +19,10 @@ fn loads_endpoints_from_yaml_and_env() {
     assert!(!loaded.warnings.iter().any(|warning| warning.contains("ENDPOINTS")), "{:?}", loaded.warnings);
     let [a, b, d] = loaded.config.webhook.endpoints.as_slice() else { unreachable!("{:?}", loaded.config.webhook) };
     assert_eq!(
-        (a.name.as_str(), a.url.as_str(), a.channel_types.as_slice(), a.secret.len()),
+        (a.name.as_str(), a.url.expose(), a.channel_types.as_slice(), a.secret.len()),
         ("a", "http://a/x?y=1", &[1, 2][..], 1)
     );
-    assert_eq!((b.url.as_str(), b.batch, b.keep_for), ("grpc://c:2", true, Duration::from_secs(7200)));
+    assert_eq!((b.url.expose(), b.batch, b.keep_for), ("grpc://c:2", true, Duration::from_secs(7200)));
     assert_eq!((d.name.as_str(), d.keep_for), ("d", Duration::from_secs(7 * 86_400)));
     assert_eq!(Config::from_json(&loaded.config.to_json()).unwrap(), loaded.config);
     assert!(!format!("{:?}", loaded.config.entries()).contains("whsec"));
@@ -38,21 +38,21 @@ fn reports_all_invalid_endpoints() {
     let error = load_yaml(&text).unwrap_err().to_string();
     let prefix = "webhook.endpoints";
     for expected in [
-        "1.name = \"default\" is refused: expected another name: this one is reserved for webhook.httpAddr \
+        "1.name is refused: expected another name: this one is reserved for webhook.httpAddr \
          (wukongim.yaml:3)",
-        "1.url = \"b/x\" is refused: expected http://…, https://… or grpc://host:port (wukongim.yaml:4)",
-        "2.name = \"\" is refused: expected a name (wukongim.yaml:5)",
-        "2.events = \"msg.notfy\" is refused: expected msg.notify, msg.offline, user.onlinestatus, msg.updated \
+        "1.url is refused: expected http://…, https://… or grpc://host:port (wukongim.yaml:4)",
+        "2.name is refused: expected a name (wukongim.yaml:5)",
+        "2.events is refused: expected msg.notify, msg.offline, user.onlinestatus, msg.updated \
          (wukongim.yaml:6)",
-        "3.url = \"ftp://b\" is refused",
-        "3.secret = \"***\" is refused: expected whsec_ and 24 to 64 random bytes in base64: `echo whsec_$(openssl \
+        "3.url is refused",
+        "3.secret is refused: expected whsec_ and 24 to 64 random bytes in base64: `echo whsec_$(openssl \
          rand -base64 24)` makes one",
-        "4.name = \"shop\" is refused: expected a name that no other endpoint has (wukongim.yaml:10)",
-        "4.url = \"grpc://b/x\" is refused",
-        "4.secret = \"***\" is refused: expected one secret, or two while it is being changed",
-        "5.name = \"a b\" is refused: expected at most 32 letters from a to z, digits, - and _",
-        "5.url = \"\" is refused",
-        "5.ulr = \"x\" is refused: expected a known key, did you mean webhook.endpoints.5.url?",
+        "4.name is refused: expected a name that no other endpoint has (wukongim.yaml:10)",
+        "4.url is refused",
+        "4.secret is refused: expected one secret, or two while it is being changed",
+        "5.name is refused: expected at most 32 letters from a to z, digits, - and _",
+        "5.url is refused",
+        "5.ulr is refused: expected a known key, did you mean webhook.endpoints.5.url?",
     ] {
         assert!(error.contains(&format!("{prefix}.{expected}")), "{expected} is missing in\n{error}");
     }
@@ -83,7 +83,7 @@ fn infers_alert_kind_from_url() {
         loaded.config.alerts.receivers.iter().map(|receiver| receiver.effective_kind().name()).collect();
     assert_eq!(kinds, ["slack", "feishu", "dingtalk", "wecom", "webhook", "slack", "mail"]);
     assert_eq!(loaded.config.alerts.language, crate::Language::Chinese);
-    assert!(!format!("{:?}", loaded.config.entries()).contains("://hooks.slack"), "the URL is a secret");
+    assert!(!format!("{:?}", loaded.config.entries()).contains("/services/"), "the path is a secret");
     assert_eq!(Config::from_json(&loaded.config.to_json()).unwrap(), loaded.config);
 }
 
@@ -94,15 +94,15 @@ fn reports_all_invalid_alert_receivers() {
         url: \"https://hooks.slack.com/x\", secret: hunter2}\n    - {name: e, kind: mattermost}\n";
     let error = load_yaml(text).unwrap_err().to_string();
     for expected in [
-        "1.url = \"***\" is refused: expected smtps://…, or ?tls=required at its end: a password is never sent \
+        "1.url is refused: expected smtps://…, or ?tls=required at its end: a password is never sent \
          unencrypted (wukongim.yaml:3)",
-        "1.to = \"x\" is refused: expected addresses such as ops@example.com",
-        "2.name = \"a\" is refused: expected a name that no other receiver has",
-        "2.url = \"***\" is refused: expected / ? # in a user or password to be written as %2F %3F %23",
-        "3.url = \"***\" is refused: expected http://…",
-        "3.to = \"o@b\" is refused: expected nothing",
-        "4.secret = \"***\" is refused: expected nothing",
-        "5.kind = \"mattermost\" is refused: expected webhook, slack (Mattermost takes it too), feishu",
+        "1.to is refused: expected addresses such as ops@example.com",
+        "2.name is refused: expected a name that no other receiver has",
+        "2.url is refused: expected / ? # in a user or password to be written as %2F %3F %23",
+        "3.url is refused: expected http://…",
+        "3.to is refused: expected nothing",
+        "4.secret is refused: expected nothing",
+        "5.kind is refused: expected webhook, slack (Mattermost takes it too), feishu",
     ] {
         assert!(error.contains(&format!("alerts.receivers.{expected}")), "{expected} is missing in\n{error}");
     }

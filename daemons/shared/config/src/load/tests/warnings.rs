@@ -8,7 +8,7 @@ fn original_cluster_settings_apply_or_warn() {
     let text = "cluster: {nodeId: 1001, addr: \"tcp://10.0.0.1:10001\", serverAddr: \"10.0.0.1:10001\", initNodes: \
         [\"1001@a\", \"1002@b:1\"], slotCount: 64, slotReplicaCount: 2, channelReplicaCount: 2, role: proxy, \
         reqTimeout: 5s, pongMaxTick: 20, tickInterval: 100ms, heartbeatIntervalTick: 2, electionIntervalTick: 5, \
-        apiUrl: \"http://10.0.0.1:5001\"}";
+        apiUrl: \"http://10.0.0.1:5001\", token: sixteen letters.}";
     let loaded = load_yaml(text).unwrap();
     let cluster = &loaded.config.cluster;
     assert_eq!(
@@ -34,7 +34,6 @@ fn original_cluster_settings_apply_or_warn() {
         assert!(warnings.contains(&format!("no effect: cluster.{key}")), "{key} is missing in\n{warnings}");
     }
     assert!(warnings.contains("channelReplicaCount: `wkctl nodes copies`"), "{warnings}");
-    assert!(warnings.contains("cluster.token is empty"), "{warnings}");
 }
 
 #[test]
@@ -75,15 +74,11 @@ fn warns_about_external_address_of_another_node() {
 }
 
 #[test]
-fn warns_about_retention_below_one_hour() {
-    let loaded =
-        load_yaml("retention: {maxAge: 90d, types: {2: {maxAge: 10m, maxCount: 1000}, 9: {maxAge: 0}}}").unwrap();
-    let retention_warnings: Vec<_> =
-        loaded.warnings.iter().filter(|warning| warning.starts_with("retention.")).collect();
-    assert!(
-        matches!(retention_warnings[..], [warning] if warning.starts_with("retention.types.2.maxAge is 10m")),
-        "{retention_warnings:?}"
-    );
+fn retention_below_one_hour_needs_test_mode() {
+    let text = "retention: {maxAge: 90d, types: {2: {maxAge: 10m, maxCount: 1000}, 9: {maxAge: 0}}}";
+    let refused: Vec<_> = load_yaml(text).unwrap_err().problems.into_iter().map(|problem| problem.key).collect();
+    assert_eq!(refused, ["retention.types.2.maxAge"]);
+    let loaded = load_with_env(text, &[("WK_MODE", "test")]).unwrap();
     let retention = loaded.config.retention;
     assert_eq!(
         (retention.types.group.max_count, retention.types.live.max_age),
@@ -94,10 +89,10 @@ fn warns_about_retention_below_one_hour() {
 /// Values that are probably mistakes (no unit, too small, too large or malformed): key, value, and the advice expected
 /// in the message.
 const LIKELY_MISTAKES: &[(&str, &str, &str)] = &[
-    ("connIdleTime", "180", "a time with its unit: write 180s or 180m"),
-    ("tag.expire", "20", "write 20s, 20m or 20h"),
+    ("connIdleTime", "180", "a time with its unit: write 180s, 180m or 180h"),
+    ("tag.expire", "20", "write 20s, 20m, 20h or 20d"),
     ("jwt.expire", "30", "write 30m, 30h or 30d"),
-    ("plugin.timeout", "1.5", "write 1.5s"),
+    ("plugin.timeout", "1.5", "write 1.5s, 1.5m"),
     ("gateway.pingAfter", "999999999", "a time with its unit, 1s to 24h"),
     ("retention.maxAge", "90", "write 90s, 90m, 90h or 90d"),
     ("retention.types.2.maxAge", "7776000", "7776000s"),
@@ -128,20 +123,16 @@ const LIKELY_MISTAKES: &[(&str, &str, &str)] = &[
 ];
 
 #[test]
-fn likely_mistakes_are_ignored_with_advice() {
+fn likely_mistakes_are_refused_with_advice() {
     for &(key, value, advice) in LIKELY_MISTAKES {
         let flags = [(key, value.to_owned(), "--x")];
         let variable = format!("WK_{}", key.to_ascii_uppercase().replace('.', "_"));
         let from_flag = Inputs { flags: &flags, ..Inputs::default() };
         let from_env = Inputs { env: Env::from_pairs([(variable.as_str(), value)]), ..Inputs::default() };
         for inputs in [from_flag, from_env] {
-            let loaded = load(&inputs).unwrap();
-            assert_eq!(loaded.config, load(&Inputs::default()).unwrap().config, "{key}: {value} must have no effect");
-            let messages: Vec<String> = loaded.ignored_values.iter().map(Problem::to_ignored_warning).collect();
-            assert!(
-                matches!(messages.as_slice(), [warning] if warning.starts_with(key) && warning.contains(advice)),
-                "{key}: {messages:?}"
-            );
+            let problems = load(&inputs).unwrap_err().problems;
+            assert!(problems.iter().all(|problem| problem.key == key), "{key}: {problems:?}");
+            assert!(problems[0].allowed.contains(advice), "{key}: {problems:?}");
         }
     }
     // Other problems are reported at the same time.
@@ -159,7 +150,6 @@ fn plausible_values_are_accepted() {
                 external: {ip: im.example.com}\nstorage: {flushEvery: 20000000000}\n\
                 supervisor: {daemons: {api: {filesMax: 64, stopTimeout: 0}}}\n";
     let loaded = load_yaml(text).unwrap();
-    assert!(loaded.ignored_values.is_empty(), "{:?}", loaded.ignored_values);
     assert_eq!(
         (loaded.config.conn_idle_time, loaded.config.plugin.timeout),
         (Duration::from_secs(180), Duration::from_millis(500))
@@ -176,18 +166,12 @@ fn plausible_values_are_accepted() {
         (all, groups),
         (Some(KeepZero(Duration::from_secs(90 * 86_400))), Some(KeepZero(Duration::from_secs(3600))))
     );
-    assert!(nanoseconds.ignored_values.is_empty(), "{:?}", nanoseconds.ignored_values);
     // The first releases also accepted small sizes.
     let small = load_yaml("retention: {maxBytes: 20KB, totalBytes: 500000, types: {2: {maxBytes: 100KB}}}").unwrap();
     let all = &small.config.retention;
     let size = |size| Some(KeepZero(size));
     assert_eq!((all.max_bytes, all.total_bytes), (size(ByteSize::kib(20)), size(ByteSize(500_000))));
     assert_eq!(all.types.group.max_bytes, size(ByteSize::kib(100)));
-    assert!(small.ignored_values.is_empty(), "{:?}", small.ignored_values);
-    // An environment variable overrides the file, so the value in the file does not matter.
-    let overridden = load_with_env("retention: {maxAge: 90}", &[("WK_RETENTION_MAXAGE", "90d")]).unwrap();
-    assert!(overridden.ignored_values.is_empty());
-    assert!(overridden.config.retention.max_age == Some(KeepZero(Duration::from_secs(90 * 86_400))));
     // The configuration from a supervisor was checked before, and has no units.
     assert_eq!(Config::from_json(&loaded.config.to_json()).unwrap(), loaded.config);
 }
@@ -219,9 +203,11 @@ fn warns_about_keys_without_effect() {
                 cluster: {apiUrl: \"http://x\"}\nbenchApi: {token: t}\n\
                 webhook: {httpAddr: \"http://b\", grpcAddr: \"b:6979\", focusEvents: [msg.notfy, msg.offline]}\n";
     let warnings = load_yaml(text).unwrap().warnings.join("\n");
-    for key in crate::unused::UNUSED_SCHEMA_KEYS.iter().chain(&["webhook.httpAddr"]) {
+    for key in "auth.on auth.kind pprofOn logger.lineNum channel.onlineCmdChannelId cluster.apiUrl benchApi.token \
+        webhook.httpAddr"
+        .split(' ')
+    {
         assert!(warnings.contains(&format!("no effect: {key}")), "{key} is missing in\n{warnings}");
     }
-    assert!(warnings.contains("there is no event \"msg.notfy\", only msg.notify, msg.offline"), "{warnings}");
-    assert_eq!(warnings.matches("there is no event").count(), 1, "{warnings}");
+    assert!(warnings.contains("has an unknown event; there are msg.notify, msg.offline"), "{warnings}");
 }

@@ -46,7 +46,7 @@ fn yaml(key: &str, value: &str) -> String {
 #[test]
 fn zero_replaces_the_default_and_the_file_and_reaches_the_daemons() {
     for key in zero_keys() {
-        let is_valid = |text: &String| load_yaml(text).is_ok_and(|loaded| loaded.ignored_values.is_empty());
+        let is_valid = |text: &String| load_yaml(text).is_ok();
         let not_zero = ["2h", "2ms", "2MB", "1"].iter().map(|value| yaml(&key, value)).find(is_valid).expect(&key);
         for loaded in [load_yaml(&yaml(&key, "0")), load_with_env(&not_zero, &[(&env_var_name(&key), "0")])] {
             let value = &Config::from_json(&loaded.unwrap().config.to_json()).unwrap().to_map()[&key];

@@ -2,20 +2,20 @@
 //! says how to fix it.
 //!
 //! The check changes nothing. It binds ports for a moment, without listening. Errors make the exit code 78; warnings do
-//! not.
+//! not. A start, a reload and a reexec refuse the same mistakes of a configuration, through [`validate`].
 
 use std::fs;
 use std::path::Path;
 
 use wk_config::Env;
-use wk_ctl::config_loading::EnvFiles;
 use wk_ctl::installation::{self, SUPERVISOR_UNIT, TARGET_UNIT, UNIT_DIRS, Unit};
 use wk_ctl::systemd_mode::{self, SystemdMode};
 use wk_os::error::error_chain;
 use wk_types::{Daemon, Pool};
 
-use crate::config::{Config, ConfigSource};
+use crate::config::{Config, ConfigSource, LoadError};
 
+mod access;
 mod certificate;
 mod config_file;
 mod deadlines;
@@ -32,13 +32,13 @@ mod secret_files;
 mod stop_timeout;
 
 use deadlines::check_stop_deadlines;
-use dirs::{check_dirs, check_disk_space, check_runtime_owner, check_security_settings};
+use dirs::{check_dirs, check_disk_space, check_runtime_owner};
 pub use finding::{Finding, Level};
 use finding::{error, passed, warning};
 use kernel::{check_kernel, check_open_files, check_processor};
 pub use ports::is_port_of_units;
 pub use report::render_report;
-use run_as::{Permission, RunAs};
+use run_as::{Account, Permission, RunAs};
 
 /// Runs all checks. `unit_dirs`: folders that are searched for systemd units. If an installed unit names this
 /// configuration, it is checked with the user, limits, sandbox and delegation of that unit, not with those of the
@@ -46,16 +46,48 @@ use run_as::{Permission, RunAs};
 #[must_use]
 pub fn run(config_source: &ConfigSource, env: &Env, unit_dirs: &[&Path]) -> (Vec<Finding>, Option<Config>) {
     let (run_as, _) = RunAs::resolve(config_source, Unit::find(unit_dirs, SUPERVISOR_UNIT).as_ref());
-    let env_files = EnvFiles::unapplied(run_as.unit.as_ref().map(Unit::env_files).unwrap_or_default());
-    run_in_node_env(&ConfigSource { env_files, ..config_source.clone() }, &run_as.env(env), unit_dirs)
+    let (env, env_files) = run_as.environment(env);
+    run_in_node_env(&ConfigSource { env_files, ..config_source.clone() }, &env, unit_dirs)
+}
+
+/// Refuses a loaded configuration with which this process cannot run its node. `running`: the settings of the daemons,
+/// if there are any. Ports and programs are left to the operation that opens and runs them.
+pub(crate) fn validate(config: &Config, running: Option<&wk_config::Config>) -> Result<(), LoadError> {
+    let run_as = RunAs { account: Account::caller(), unit: None };
+    let mut findings = check_settings(config, running, &run_as);
+    findings.extend(io_uring::check(Some(config), &run_as));
+    findings.retain(|finding| finding.level == Level::Error);
+    if findings.is_empty() {
+        return Ok(());
+    }
+    Err(LoadError::Refused(findings.iter().map(Finding::to_refusal).collect()))
+}
+
+/// Reads the configuration again, and validates it.
+pub(crate) fn reload(running: &Config) -> Result<Config, LoadError> {
+    let config = running.read_again()?;
+    validate(&config, Some(&running.settings))?;
+    Ok(config)
+}
+
+/// Checks the settings against the files and folders that they name.
+fn check_settings(config: &Config, running: Option<&wk_config::Config>, run_as: &RunAs) -> Vec<Finding> {
+    let mut findings = vec![check_graph(config)];
+    findings.extend(access::check_container(config));
+    findings.extend(access::check_protections(config, running));
+    findings.extend(check_dirs(config, run_as));
+    findings.extend(certificate::check_files(config, run_as));
+    findings.extend(resource_limits::check_nofile_limit(config, run_as));
+    findings
 }
 
 /// Checks what a reload of this running configuration would read.
-pub(crate) fn run_for_reload(config: &Config, strict: bool, production: bool) -> Vec<Finding> {
-    let source = ConfigSource { strict, production, ..config.source.clone() };
+pub(crate) fn run_for_reload(config: &Config, strict: bool) -> Vec<Finding> {
+    let source = ConfigSource { strict, ..config.source.clone() };
     let (mut findings, loaded) = run_in_node_env(&source, &config.env, &UNIT_DIRS.map(Path::new));
     if loaded.is_some()
-        && let Err(err) = config.reload()
+        && findings.iter().all(|finding| finding.level < Level::Error)
+        && let Err(err) = reload(config)
     {
         findings.push(error("reload", error_chain(&err), ""));
     }
@@ -74,17 +106,14 @@ fn run_in_node_env(config_source: &ConfigSource, env: &Env, unit_dirs: &[&Path])
     findings.extend(config_source.file.iter().filter_map(|file| check_config_readable(&run_as, file)));
     if let Some(config) = loaded.as_ref().map(|(config, _)| config) {
         findings.extend(secret_files::check(config, &run_as));
-        findings.push(check_graph(config));
+        findings.extend(check_settings(config, None, &run_as));
         findings.extend(config.spec.daemons.keys().map(|d| check_binary(&run_as, *d, &config.program_path(*d))));
-        findings.extend(check_dirs(config, &run_as));
         findings.extend(check_runtime_owner(&run_as, &config.runtime_dir));
-        findings.extend(check_security_settings(config));
         findings.extend(ports::check(config, &run_as));
-        findings.extend(certificate::check(config, &run_as));
+        findings.extend(certificate::check_for_clients(config));
         findings.extend(check_disk_space(config));
         findings.push(check_stop_deadlines(config, unit.as_ref()));
         findings.extend(resource_limits::check_cgroups(config, &run_as));
-        findings.extend(resource_limits::check_nofile_limit(config, &run_as));
     }
     let enabled_modes = SystemdMode::enabled_at_boot(unit_dirs);
     if let Some((text, advice)) = systemd_mode::boot_conflict(&enabled_modes, None) {

@@ -10,13 +10,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use wk_config::{ConfigError, Env, JsonError, LoadedConfig, Problem, RuntimeError, Source};
+use wk_config::{
+    ConfigError, Env, JsonError, LoadedConfig, ProtectionRecord, ProtectionSettings, RuntimeError, Source,
+};
 use wk_ctl::config_loading::{EnvFileProblem, Loaded, absolute, is_usable_base, short_hash};
 use wk_ctl::programs::{ProgramLocation, invoked_path};
 use wk_tls::{CertFiles, CertProblem};
 use wk_types::{Daemon, Pool};
 
-pub(crate) use exposure::opened_addrs;
 pub use wk_ctl::config_loading::ConfigSource;
 
 use crate::config_diff::fingerprints;
@@ -61,6 +62,8 @@ pub struct Config {
     /// Source of each key that was set ([`wk_config::LoadedConfig::sources`]). Empty if the file was invalid and an
     /// older configuration is in use.
     pub key_sources: BTreeMap<String, Source>,
+    /// The part of the configuration that the record in the data folder checks.
+    pub protection_settings: ProtectionSettings,
     /// Values of keys from sources of lower priority ([`wk_config::LoadedConfig::overridden`]).
     pub overridden: BTreeMap<String, String>,
     /// First hexadecimal digits of the configuration's hash, shown in status.
@@ -99,8 +102,6 @@ pub struct Config {
     pub refusal_reason: Option<String>,
     /// Warnings, to be shown once.
     pub warnings: Vec<String>,
-    /// Invalid values in the file that the node ignores.
-    pub ignored_problems: Vec<Problem>,
     pub env_file_problems: Vec<EnvFileProblem>,
     /// Actions that each user may do on the control socket.
     pub access_policy: AccessPolicy,
@@ -126,16 +127,9 @@ pub enum LoadError {
         key: &'static str,
         group: String,
     },
-    /// A daemon is configured with more open files than this process may allow.
-    #[error(
-        "supervisor.daemons.{daemon}.filesMax = {files} is above the hard limit of open files: raise that \
-         (LimitNOFILE= of the unit, ulimit -Hn) or lower the key"
-    )]
-    OpenFilesLimit {
-        daemon: Daemon,
-        /// Configured number of open files.
-        files: u64,
-    },
+    /// The keys are valid, but do not fit the data or this machine. Each text has its advice.
+    #[error("{}", .0.join("\n"))]
+    Refused(Vec<String>),
     /// The file has no keys any more, as after a failed save. Using defaults for all keys would start a different node.
     #[error("{} has lost all of its keys, perhaps because saving it failed: write them again", .0.display())]
     EmptyFile(PathBuf),
@@ -215,7 +209,8 @@ impl Config {
         uid: u32,
         is_usable: impl Fn(&Path) -> bool,
     ) -> Result<Self, LoadError> {
-        let LoadedConfig { config, warnings, sources, ignored_values, overridden, .. } = loaded_config;
+        let protection_settings = loaded_config.protection_settings();
+        let LoadedConfig { config, warnings, sources, overridden, .. } = loaded_config;
         let runtime_dir = wk_config::runtime_dir(&config, env, uid, is_usable)?;
         let programs = match env.get("WK_BIN_DIR") {
             // Resolve the path against the working folder of this process, because daemons run in another one.
@@ -249,11 +244,11 @@ impl Config {
                 .map(|(k, v)| (k.to_owned(), v.to_owned()))
                 .collect(),
             warnings,
-            ignored_problems: ignored_values,
             env_file_problems: Vec::new(),
             earlier_settings: BTreeMap::new(),
             pending_keys: Vec::new(),
             key_sources: sources,
+            protection_settings,
             overridden,
             refusal_reason: None,
             access_policy: access_policy(&config.supervisor, uid)?,
@@ -274,20 +269,12 @@ impl Config {
         self.source.file.as_deref().map(absolute).unwrap_or_default()
     }
 
-    /// Reads the configuration again, from the same sources. An invalid value is an error here, because an operator who
-    /// changes a file can correct it. Invalid variables of the start are still ignored.
-    pub fn reload(&self) -> Result<Self, LoadError> {
-        let mut config = Self::load(&self.source, &self.env)?.check_files_limit()?;
+    /// Reads the configuration again, from the same sources.
+    pub(crate) fn read_again(&self) -> Result<Self, LoadError> {
+        let mut config = Self::load(&self.source, &self.env)?;
         // A file that had no keys cannot have lost any. The settings differ then because a file with a secret changed.
         if self.key_sources.is_empty() || self.has_keys_from_file() {
             config = config.reject_if_emptied(&self.settings)?;
-        }
-        let is_from_start = |problem: &Problem| match &problem.source {
-            Source::Env(name) => self.env.get(name) == config.env.get(name),
-            _ => false,
-        };
-        if !config.ignored_problems.iter().all(is_from_start) {
-            return Err(ConfigError { problems: config.ignored_problems }.into());
         }
         exposure::reject_if_incomplete(&self.settings, &config)?;
         config.warnings.extend(config.certificate_warning());
@@ -353,26 +340,27 @@ impl Config {
         self.key_sources.values().any(|source| matches!(source, Source::File(_)))
     }
 
+    /// Files of the certificate. `None`: no listener needs one.
+    pub(crate) fn cert_files(&self) -> Option<CertFiles> {
+        let (certificate, key) = self.settings.tls_files();
+        let is_needed = self.public_addrs.iter().any(PublicAddr::has_tls) && !certificate.as_os_str().is_empty();
+        if is_needed { Some(CertFiles { certificate, key }) } else { None }
+    }
+
     /// Notice about the certificate that the daemons will read at a reload.
     fn certificate_warning(&self) -> Option<String> {
-        let (certificate, key) = self.settings.tls_files();
-        self.public_addrs.iter().find(|addr| addr.has_tls())?;
-        let cert_problem = CertProblem::check_files(&CertFiles { certificate, key }, wk_os::clock::unix_s())?;
+        let cert_problem = CertProblem::check_files(&self.cert_files()?, wk_os::clock::unix_s())?;
         Some(format!(
             "{}{cert_problem}",
             if cert_problem.is_serving { "" } else { "the certificate is refused, the previous one stays in use: " }
         ))
     }
 
-    /// Checks that this process may give its daemons the configured number of open files.
-    pub fn check_files_limit(self) -> Result<Self, LoadError> {
-        self.files_limit_error(can_open_files).map_or(Ok(()), Err).map(|()| self)
-    }
-
-    /// Error for the first daemon that is configured with more open files than allowed.
-    pub fn files_limit_error(&self, is_allowed: impl Fn(u64) -> bool) -> Option<LoadError> {
-        let mut limits = self.spec.daemons.iter().filter_map(|(daemon, spec)| Some((*daemon, spec.policy.files_max?)));
-        limits.find(|(_, files)| !is_allowed(*files)).map(|(daemon, files)| LoadError::OpenFilesLimit { daemon, files })
+    /// Records the protections of this validated configuration in the data folder. A failure is only a warning, because
+    /// a node also runs on a full disk.
+    pub(crate) fn record_protections(&self) -> Result<(), String> {
+        let written = ProtectionRecord::for_config(&self.settings).write(&self.data_dir);
+        written.map_err(|err| format!("the protections of the data were not recorded: {err}"))
     }
 
     /// Records why the file was refused, for the status.

@@ -329,10 +329,11 @@ impl Supervisor for ControlService {
             return Ok(Response::new(responses::reload_response(Err(refusal))));
         }
         // Read the configuration on this thread, so that a slow disk cannot block the engine.
-        let loaded = self.0.call_engine(|engine| engine.config()).await?.reload();
+        let loaded = check::reload(&*self.0.call_engine(|engine| engine.config()).await?);
         let problems = match &loaded {
             Ok(_) => Vec::new(),
             Err(LoadError::Config(error)) => error.problems.iter().map(ToString::to_string).collect(),
+            Err(LoadError::Refused(problems)) => problems.clone(),
             Err(error) => vec![error_chain(error)],
         };
         let loaded = loaded.map_err(|error| error_chain(&error));
@@ -406,13 +407,9 @@ impl Supervisor for ControlService {
 
     async fn check(&self, request: Request<pb::CheckRequest>) -> Result<Response<pb::CheckReply>, Status> {
         let _permit = self.0.forwarder.permit(&peer::actor(&request))?;
-        let pb::CheckRequest { strict, production } = request.into_inner();
+        let pb::CheckRequest { strict } = request.into_inner();
         let config = self.0.call_engine(|engine| engine.config()).await?;
-        let mut findings = run_blocking(move || check::run_for_reload(&config, strict, production)).await;
-        // Viewers may call this.
-        for finding in &mut findings {
-            finding.text = settings::redact_secrets(&finding.text);
-        }
+        let findings = run_blocking(move || check::run_for_reload(&config, strict)).await;
         let (report, exit) = check::render_report(&findings);
         Ok(Response::new(pb::CheckReply { code: exit.code().into(), report }))
     }

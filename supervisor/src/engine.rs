@@ -32,7 +32,6 @@ pub mod spawn;
 mod start;
 mod start_record;
 mod state_files;
-pub(crate) mod store_links;
 pub mod watchdog;
 
 use std::sync::Arc;

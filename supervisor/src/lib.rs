@@ -35,5 +35,6 @@ pub mod roles;
 pub mod service;
 pub mod spec;
 mod state_file;
+mod store_links;
 pub mod systemd;
 pub mod takeover;

@@ -28,6 +28,7 @@ use wk_telemetry::LogFormat;
 use wk_topology::password::PasswordFile;
 use wk_types::Exit;
 
+use crate::check;
 use crate::config::{Config, ConfigSource};
 use crate::console::{Console, Output};
 use crate::control::{AuthGuard, ControlService, ControlState, Forwarder, NodeService, identify_peers};
@@ -175,10 +176,9 @@ fn run_node(options: &Options, env: &Env, output: &Arc<Output>) -> Result<Exit, 
 
 /// Checks whether this binary could replace a running supervisor, whose state is on standard input, with the present
 /// configuration.
-pub fn reexec_trial(source: &ConfigSource, env: &Env) -> Result<Exit, ServiceError> {
+pub fn reexec_trial(env: &Env) -> Result<Exit, ServiceError> {
     cpu::check().map_err(ServiceError::Processor)?;
-    let config = reexec::run_trial(source, env).map_err(io_error("state of the running supervisor"))??;
-    config.spec.validate().map_err(|e| io_error(e.to_string())(io::Error::other("graph")))?;
+    reexec::run_trial(env).map_err(io_error("state of the running supervisor"))??;
     Ok(Exit::Success)
 }
 
@@ -205,10 +205,17 @@ fn prepare(
 ) -> Result<PreparedNode, ServiceError> {
     cpu::check().map_err(ServiceError::Processor)?;
     let config = match &handover {
-        Some(handover) => handover.load_config(&options.source, env)?,
-        None => last_config::load(&options.source, env)?,
+        Some(handover) => handover.load_config(env)?,
+        None => {
+            let source = options.source.for_start(env).map_err(crate::config::LoadError::from)?;
+            if options.source.file.is_none()
+                && let Some(file) = &source.file
+            {
+                console.print_line(&format!("using the configuration file {}", file.display()));
+            }
+            last_config::load(&source, env)?
+        }
     };
-    config.spec.validate().map_err(|e| io_error(e.to_string())(io::Error::other("graph")))?;
     let mut programs = Vec::new();
     let (node_dirs, sockets) = match handover {
         Some(handover) => {
@@ -228,6 +235,12 @@ fn prepare(
             (open_node_dirs(&config, options.replace, console)?, None)
         }
     };
+    // A configuration that stands in for a refused one has not passed the gate.
+    if config.refusal_reason.is_none()
+        && let Err(warning) = config.record_protections()
+    {
+        console.print_line(&format!("warning: {warning}"));
+    }
     console.follow_logs(&config.logs_dir);
     let log =
         logs::open_supervisor_log(&config).map_err(io_error(config.supervisor_log_path().display().to_string()))?;
@@ -247,8 +260,8 @@ fn bind_socket(kind: SocketKind, config: &Config) -> Result<UnixListener, Servic
     kind.bind(config).map_err(io_error(kind.path(config).display().to_string()))
 }
 
-/// Opens the folders of a node that no other supervisor runs. With `replace`, first ends a supervisor whose daemons are
-/// all stopped.
+/// Opens the folders of a node that no other supervisor runs, and validates the configuration against them. With
+/// `replace`, first ends a supervisor whose daemons are all stopped.
 fn open_node_dirs(config: &Config, replace: bool, console: &mut Console) -> Result<NodeDirs, ServiceError> {
     raise_nofile();
     let try_open = || NodeDirs::open(&config.runtime_dir, &config.data_dir, &config.logs_dir);
@@ -260,16 +273,15 @@ fn open_node_dirs(config: &Config, replace: bool, console: &mut Console) -> Resu
         }
         other => other?,
     };
+    // With running daemons, the configuration has been validated, or replaced by theirs.
+    if config.earlier_settings.is_empty() {
+        check::validate(config, None)?;
+    }
     if let Some(base) = config.runtime_dir.parent() {
         installation::clear_units_marker(base);
     }
     console.print_banner(config.settings.cluster.node_id, std::process::id(), &config.data_dir.display().to_string());
-    for warning in config
-        .ignored_problems
-        .iter()
-        .map(wk_config::Problem::to_ignored_warning)
-        .chain(config.warnings.iter().cloned())
-    {
+    for warning in &config.warnings {
         console.print_line(&format!("warning: {warning}"));
     }
     Ok(node_dirs)

@@ -243,7 +243,7 @@ impl Backups {
             created_at_ms,
             id_time_max_ms: id_times.fold(local_id_time_ms, u64::max),
             base: Some(base).filter(|base| base.created_at_ms > 0),
-            security_settings: self.extra_files.security_settings.clone(),
+            protections: self.extra_files.protections.clone(),
             verified: damaged.is_empty(),
             unconfirmed,
             damaged,

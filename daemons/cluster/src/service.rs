@@ -284,11 +284,7 @@ fn exit_code_for(error: &OpenError) -> Exit {
         | OpenError::MissingPeerConfig
         | OpenError::NodeRemoved { .. }
         | OpenError::Store(wk_store::OpenError::FormatMismatch { .. })
-        | OpenError::Restore(
-            RestoreError::MissingSettings { .. }
-            | RestoreError::ForeignRaftLog { .. }
-            | RestoreError::MissingLayout { .. },
-        )
+        | OpenError::Restore(RestoreError::ForeignRaftLog { .. } | RestoreError::MissingLayout { .. })
         // A restart does not bring the lost data back.
         | OpenError::Store(wk_store::OpenError::LogLoss { .. }) => Exit::BadConfig,
         _ => Exit::Failed,

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use serde_json::json;
 use tokio::task::spawn_blocking;
 use wk_backup::{BackupPart, CheckResult, Damage, FileEntry, Manifest, RestoreMarker};
-use wk_config::Env;
+use wk_config::{Env, ProtectionError, ProtectionRecord};
 use wk_os::clock::unix_ms_u64;
 use wk_os::disk::DiskSpace;
 use wk_types::{Exit, features};
@@ -208,28 +208,26 @@ struct RestoreOptions {
     /// Restore the intact part of a damaged backup.
     salvage: bool,
     /// Start the node even without the settings that protected it.
-    skip_security_settings: bool,
+    drops_protections: bool,
 }
 
 impl RestoreOptions {
     fn from_args(args: &RestoreArgs) -> Self {
-        Self { salvage: args.salvage, skip_security_settings: args.other_settings }
+        Self { salvage: args.salvage, drops_protections: args.other_settings }
     }
 }
 
-/// Security settings of the backed-up node: those that its cluster daemon was using, and those that only its
+/// Record for the restored data: the protections that the backed-up cluster daemon was using, and those that only its
 /// configuration file had.
-fn required_security_settings(manifest: &Manifest, staged_restore: &StagedRestore) -> Vec<String> {
+fn protection_record(manifest: &Manifest, staged_restore: &StagedRestore) -> ProtectionRecord {
     let loaded_file =
         wk_config::load_file(Some(&staged_restore.staging_path(CONFIG_ENTRY)), true, &wk_config::Inputs::default());
-    let defaults = wk_config::Config::default().security_settings();
-    let configured = loaded_file
-        .map(|loaded| loaded.config.security_settings())
-        .unwrap_or_default()
-        .into_iter()
-        .filter(|setting| !defaults.contains(setting));
-    let all: BTreeSet<String> = manifest.security_settings.iter().cloned().chain(configured).collect();
-    all.into_iter().collect()
+    // The release of the backup may have had other defaults.
+    let defaults = wk_config::Config::default().protections();
+    let configured = loaded_file.map(|loaded| loaded.config.protections()).unwrap_or_default();
+    let configured = configured.into_iter().filter(|name| !defaults.contains(name));
+    let all: BTreeSet<String> = manifest.protections.iter().cloned().chain(configured).collect();
+    ProtectionRecord::for_backup(&manifest.version, all.into_iter().collect())
 }
 
 fn restore(
@@ -282,18 +280,18 @@ fn restore(
         }
     }
     let needs_repair = !is_verified || lost_files.iter().any(|damage| damage.name.starts_with("cluster/"));
-    let security_settings = if options.skip_security_settings {
-        Vec::new()
-    } else {
-        required_security_settings(&newest_manifest, &staged_restore)
-    };
+    let mut record = protection_record(&newest_manifest, &staged_restore);
+    if options.drops_protections {
+        let defaults = wk_config::Config::default().protections();
+        record.protections.retain(|name| defaults.contains(name));
+    }
+    staged_restore.write_protections(&record)?;
     let marker = RestoreMarker {
         created_at_ms: newest_manifest.created_at_ms,
         id_time_max_ms: newest_manifest.id_time_max_ms,
         cluster: newest_manifest.cluster.clone(),
         salvage: needs_repair,
         from_data_folder: false,
-        security_settings,
         parts: newest_manifest.parts.clone(),
     };
     staged_restore.write_marker(&marker)?;
@@ -305,15 +303,15 @@ fn restore(
     Ok(if needs_repair || !lost_files.is_empty() { Exit::Incomplete } else { Exit::Success })
 }
 
-/// Security settings of the backup that will be missing at the first start.
-fn missing_security_settings(paths: &TargetPaths, marker: &RestoreMarker, settings_file: Option<&Path>) -> Vec<String> {
-    let file = if paths.has_no_config { settings_file } else { None };
-    let loaded = wk_config::load_file(file, true, &wk_config::Inputs::default());
-    let from_backup = loaded.map(|loaded| loaded.config.security_settings()).unwrap_or_default();
-    let is_set = |setting: &&String| {
-        paths.security_settings.contains(setting) || file.is_some() && from_backup.contains(setting)
-    };
-    marker.security_settings.iter().filter(|setting| !is_set(setting)).cloned().collect()
+/// Checks the restored data as their first start will.
+fn check_protections(paths: &TargetPaths, settings_file: Option<&Path>) -> Result<(), ProtectionError> {
+    let mut settings = paths.protection_settings.clone();
+    if paths.has_no_config
+        && let Ok(loaded) = wk_config::load_file(settings_file, true, &wk_config::Inputs::default())
+    {
+        settings = loaded.protection_settings().overridden_by(&settings);
+    }
+    ProtectionRecord::read(&paths.data)?.check(&settings, &paths.data)
 }
 
 /// Reports the result. `settings_file`: file with the settings of the backup; `renamed_paths`: folders that were
@@ -345,12 +343,8 @@ fn print_result(
             settings_file.display()
         );
     }
-    let missing = missing_security_settings(paths, marker, settings_file.as_deref());
-    if !missing.is_empty() {
-        text += &format!(
-            "\nthe node only starts with these security settings of the backup, so set them first: {}",
-            missing.join(", ")
-        );
+    if let Err(refusal) = check_protections(paths, settings_file.as_deref()) {
+        text += &format!("\nthe node will not start yet, because {}", refusal.to_string().trim_end());
     }
     if paths.is_multi_node {
         text += &format!("\n{CLUSTER_STEPS}");

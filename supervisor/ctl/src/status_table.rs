@@ -77,6 +77,7 @@ pub(crate) fn render_header(snapshot: &pb::Snapshot, layout: Layout) -> String {
     if !snapshot.config_refused.is_empty() {
         text.push_str(&warning_lines(&snapshot.config_refused, layout));
     }
+    // UNTIL 0.9: only a supervisor of 0.7 ignores values.
     for value in &snapshot.left_out {
         text.push_str(&format!("\n  {}", paint.warn(value)));
     }

@@ -9,7 +9,7 @@ use std::cell::Cell;
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
-use wk_config::Env;
+use wk_config::{Env, ProtectionRecord};
 use wk_os::clock::monotonic_us;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::{Daemon, Exit, Pool};
@@ -62,6 +62,7 @@ pub(crate) async fn run(command: Command, output: OutputFormat, env: &Env) -> Re
             op_options,
         } => run_unit_action(("stop", "stopped"), &names, &op_options, output).await,
         Command::Restart { names, cascade: false, fast: false, now: false, op_options, .. } => {
+            check_before_restart()?;
             run_unit_action(("restart", "restarted"), &names, &op_options, output).await
         }
         Command::Scale { pools, op_options } => scale(&pools, &op_options, output).await,
@@ -74,6 +75,18 @@ pub(crate) async fn run(command: Command, output: OutputFormat, env: &Env) -> Re
         }
         _ => Err(needs_supervisor_failure("this command")),
     }
+}
+
+/// Refuses a configuration with which the stopped daemons would not start again. Only root can read all its files.
+fn check_before_restart() -> Result<(), Failure> {
+    if !rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    let loaded = installation::load()?.values;
+    let data_dir = loaded.config.data_path();
+    ProtectionRecord::read(&data_dir)
+        .and_then(|record| record.check(&loaded.protection_settings(), &data_dir))
+        .map_err(|err| Failure::new(Exit::BadConfig, format!("nothing was stopped, because {err}")))
 }
 
 fn needs_supervisor_failure(feature: &str) -> Failure {

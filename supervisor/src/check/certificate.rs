@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use wk_tls::{CertFiles, CertPair};
+use wk_tls::CertPair;
 
 use super::finding::{Finding, error, passed, warning};
 use super::run_as::{Permission, RunAs};
@@ -12,27 +12,28 @@ use crate::config::Config;
 
 const SUBJECT: &str = "certificate";
 
-pub(super) fn check(config: &Config, run_as: &RunAs) -> Vec<Finding> {
-    let (certificate, key) = config.settings.tls_files();
-    if certificate.as_os_str().is_empty() || !config.public_addrs.iter().any(|addr| addr.has_tls()) {
-        // A key without a certificate is already reported as an invalid configuration.
-        return Vec::new();
-    }
+/// Reports files from which the node cannot take a certificate.
+pub(super) fn check_files(config: &Config, run_as: &RunAs) -> Vec<Finding> {
+    let Some(files) = config.cert_files() else { return Vec::new() };
     let unreadable: Vec<Finding> =
-        [&certificate, &key].into_iter().filter_map(|file| check_readable(file, run_as)).collect();
+        [&files.certificate, &files.key].into_iter().filter_map(|file| check_readable(file, run_as)).collect();
     if !unreadable.is_empty() {
         return unreadable;
     }
-    let cert_pair = match CertPair::read(&CertFiles { certificate, key: key.clone() }) {
-        Ok(cert_pair) => cert_pair,
-        Err(err) => return vec![error(SUBJECT, err.to_string(), err.advice())],
-    };
+    CertPair::read(&files).err().map(|err| error(SUBJECT, err.to_string(), err.advice())).into_iter().collect()
+}
+
+/// Checks the dates and names of a readable certificate. They stop no start, because the other ports still work, and a
+/// renewed certificate is taken up without a restart.
+pub(super) fn check_for_clients(config: &Config) -> Vec<Finding> {
+    let Some(files) = config.cert_files() else { return Vec::new() };
+    let Ok(cert_pair) = CertPair::read(&files) else { return Vec::new() };
     let mut findings = vec![match cert_pair.problem(wk_os::clock::unix_s()) {
         None => passed(SUBJECT, format!("valid until {}", cert_pair.expiry_date())),
         Some(problem) if problem.is_serving => warning(SUBJECT, problem.text, problem.advice),
         Some(problem) => error(SUBJECT, problem.text, problem.advice),
     }];
-    findings.extend(check_key_mode(&key));
+    findings.extend(check_key_mode(&files.key));
     findings.extend(check_host_names(&config.settings, &cert_pair));
     findings
 }
@@ -140,7 +141,7 @@ mod tests {
         let config =
             Config::load_as_user(&config_source, &wk_config::Env::default(), run_as.account.uid, |_| true, &[])
                 .unwrap();
-        check(&config, &run_as)
+        [check_files(&config, &run_as), check_for_clients(&config)].concat()
     }
 
     #[test]

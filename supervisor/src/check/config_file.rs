@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use wk_config::{ConfigError, Env};
+use wk_config::Env;
 use wk_ctl::config_loading::EnvFileProblem;
 use wk_os::error::error_chain;
 
@@ -25,18 +25,11 @@ pub(super) fn load_and_check(
     let load =
         |skipped_keys: &[String]| Config::load_as_user(config_source, env, run_as.account.uid, is_usable, skipped_keys);
     let first_error = match load(&[]) {
-        Ok(mut config) => {
-            let ignored = std::mem::take(&mut config.ignored_problems);
-            let is_valid = ignored.is_empty();
-            let mut findings = match is_valid {
-                true => vec![passed(
-                    "configuration",
-                    format!("valid (node {}, hash {})", config.settings.cluster.node_id, config.hash),
-                )],
-                false => error_findings(&ConfigError { problems: ignored }.into()),
-            };
+        Ok(config) => {
+            let text = format!("valid (node {}, hash {})", config.settings.cluster.node_id, config.hash);
+            let mut findings = vec![passed("configuration", text)];
             findings.extend(warning_findings(&config));
-            return (findings, Some((config, is_valid)));
+            return (findings, Some((config, true)));
         }
         Err(err) => err,
     };

@@ -1,18 +1,16 @@
-//! Checks the folders of a node: owners, modes, free space, and what restored data require.
+//! Checks the folders of a node: owners, modes and free space.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use wk_backup::RestoreMarker;
 use wk_config::Env;
 use wk_os::disk::DiskSpace;
 
 use super::finding::{Finding, Level, error, existing_ancestor, passed, warning};
 use super::run_as::{Permission, RunAs};
 use crate::config::Config;
-use crate::dirs;
-use crate::engine::store_links;
+use crate::{dirs, store_links};
 
 /// Reports a full disk. A node can start with a full disk, but cannot store anything.
 pub(super) fn check_disk_space(config: &Config) -> Option<Finding> {
@@ -116,17 +114,6 @@ pub(super) fn check_runtime_owner(run_as: &RunAs, dir: &Path) -> Option<Finding>
     let advice =
         format!("start the node as its owner, or set supervisor.runtimeDir to a folder of {}", run_as.account.name);
     Some(error("folder", text, advice))
-}
-
-/// Reports security settings that restored data had, but this configuration lacks. The node would refuse to start.
-pub(super) fn check_security_settings(config: &Config) -> Option<Finding> {
-    let missing =
-        RestoreMarker::read(&config.data_dir).ok()??.missing_security_settings(&config.settings.security_settings());
-    if missing.is_empty() {
-        return None;
-    }
-    let text = format!("the restored data were protected by settings that are missing: {}", missing.join(", "));
-    Some(error("data", text, "set them as in wukongim.restored.yaml, or restore with --other-settings"))
 }
 
 /// Whether `fsGroup` of Kubernetes has made the folder writable for its group. The folder then has the setgid bit and a

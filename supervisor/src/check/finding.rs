@@ -8,7 +8,7 @@ pub enum Level {
     Ok,
     /// The node works, but not as well as it could.
     Warning,
-    /// The node would not start, or is unsafe although `--production` was given.
+    /// The node would not start, or clients would refuse its certificate.
     Error,
 }
 
@@ -21,6 +21,13 @@ pub struct Finding {
     pub text: String,
     /// Next step for the operator. Empty if everything is in order.
     pub advice: String,
+}
+
+impl Finding {
+    /// Returns the text and the advice as one message.
+    pub(super) fn to_refusal(&self) -> String {
+        if self.advice.is_empty() { self.text.clone() } else { format!("{}: {}", self.text, self.advice) }
+    }
 }
 
 pub(super) fn passed(subject: &'static str, text: impl Into<String>) -> Finding {

@@ -19,11 +19,14 @@ const SHARD_BYTES: u64 = 512 << 10;
 
 /// Reports a configured limit of open files that exceeds the hard limit of the node's user. The daemon would not start.
 pub(super) fn check_nofile_limit(config: &Config, run_as: &RunAs) -> Option<Finding> {
-    let refusal = config.files_limit_error(|files| match run_as.nofile_limit() {
+    let is_allowed = |files| match run_as.nofile_limit() {
         Some(hard_limit) if run_as.account.uid != 0 => files <= hard_limit,
         _ => can_open_files(files),
-    });
-    refusal.map(|refusal| error("limits", refusal.to_string(), "correct it there, then check again"))
+    };
+    let mut limits = config.spec.daemons.iter().filter_map(|(daemon, spec)| Some((daemon, spec.policy.files_max?)));
+    let (daemon, files) = limits.find(|(_, files)| !is_allowed(*files))?;
+    let text = format!("supervisor.daemons.{daemon}.filesMax = {files} is above the hard limit of open files");
+    Some(error("limits", text, "raise that (LimitNOFILE= of the unit, ulimit -Hn) or lower the key"))
 }
 
 /// Reports the memory that the node may use, and the minimum.

@@ -1,6 +1,6 @@
 use std::os::unix::fs::PermissionsExt;
 
-use wk_backup::RestoreMarker;
+use wk_config::ProtectionRecord;
 use wk_types::Exit;
 
 use super::dirs::check_dir;
@@ -201,7 +201,7 @@ fn fault_79_probes_kernel_features() {
 }
 
 #[test]
-fn foreign_runtime_dir_and_missing_security_setting_are_errors() {
+fn foreign_runtime_dir_and_missing_protection_are_errors() {
     let dir = tempfile::tempdir().unwrap();
     let base = dir.path().join("run");
     let file = dir.path().join("wukongim.yaml");
@@ -213,15 +213,8 @@ fn foreign_runtime_dir_and_missing_security_setting_are_errors() {
     assert!(found.level == Level::Error, "{found:?}");
     assert!(found.advice.contains("supervisor.runtimeDir"), "{found:?}");
 
-    fs::create_dir_all(dir.path().join("data/cluster")).unwrap();
-    let marker = RestoreMarker {
-        created_at_ms: 1,
-        id_time_max_ms: 1,
-        cluster: "c".into(),
-        security_settings: vec!["tokenAuthOn: true".into()],
-        ..RestoreMarker::default()
-    };
-    marker.write(&dir.path().join("data")).unwrap();
+    let record = ProtectionRecord { protections: vec!["httpsOnly: true".into()], awaits_gate: false };
+    record.write(&dir.path().join("data")).unwrap();
     let config_source = ConfigSource { file: Some(file.clone()), runtime: Some(base), ..ConfigSource::default() };
     let data_finding = |extra: &str| {
         fs::write(&file, format!("rootDir: {}\n{extra}", dir.path().display())).unwrap();
@@ -229,8 +222,8 @@ fn foreign_runtime_dir_and_missing_security_setting_are_errors() {
     };
     let finding = data_finding("").unwrap();
     assert!(finding.level == Level::Error, "{finding:?}");
-    assert!(finding.text.ends_with("missing: tokenAuthOn: true"), "{finding:?}");
-    assert_eq!(data_finding("tokenAuthOn: true\n"), None);
+    assert!(finding.text.contains("lacks: httpsOnly: true"), "{finding:?}");
+    assert_eq!(data_finding("httpsOnly: true\n"), None);
 }
 
 #[test]
@@ -282,33 +275,30 @@ fn invalid_keys_do_not_hide_other_findings() {
 }
 
 /// Checks a node in `dir` with free ports. Returns the texts of one level, without those about the missing programs.
-fn texts(dir: &Path, yaml: &str, production: bool, level: Level) -> Vec<String> {
+fn texts(dir: &Path, yaml: &str, level: Level) -> Vec<String> {
     let file = dir.join("wukongim.yaml");
     let ports = "addr: 127.0.0.1:0\nwsAddr: 127.0.0.1:0\nhttpAddr: 127.0.0.1:0\nmanager: {on: false}";
     fs::write(&file, format!("rootDir: {}\n{ports}\n{yaml}\n", dir.display())).unwrap();
-    let source = ConfigSource { file: Some(file), runtime: Some(dir.join("r")), production, ..ConfigSource::default() };
+    let source = ConfigSource { file: Some(file), runtime: Some(dir.join("r")), ..ConfigSource::default() };
     let findings = run(&source, &Env::default().with_working_dir(dir), &[]).0.into_iter();
     findings.filter(|found| found.level == level && found.subject != "binary").map(|found| found.text).collect()
 }
 
 #[track_caller]
 fn assert_one_error(dir: &Path, yaml: &str, expected: &str) {
-    let errors = texts(dir, yaml, false, Level::Error);
+    let errors = texts(dir, yaml, Level::Error);
     assert!(matches!(&errors[..], [text] if text.contains(expected)), "{yaml}: {errors:?}");
 }
 
 #[test]
-fn production_risks_are_warnings_and_fail_only_the_production_check() {
+fn unsafe_settings_are_errors() {
     let dir = tempfile::tempdir().unwrap();
-    let open_demo = "demo: {on: true, kill: false, addr: '0.0.0.0:0'}";
-    let yaml = format!("mode: release\nmanagerToken: ${{TOKEN}}\nretention: {{maxAge: 6m}}\n{open_demo}");
-    let errors = texts(dir.path(), &yaml, true, Level::Error);
-    let warnings = texts(dir.path(), &yaml, false, Level::Warning);
-    assert_eq!(errors.len(), 3, "{errors:?}");
-    assert!(errors.iter().all(|error| warnings.iter().filter(|text| *text == error).count() == 1), "{warnings:?}");
-    assert_eq!(texts(dir.path(), &yaml, false, Level::Error), [""; 0]);
-    assert_eq!(texts(dir.path(), open_demo, true, Level::Error).len(), 1, "also without release mode");
-    assert_eq!(texts(dir.path(), "mode: release\nmanagerToken: 9c1f0a7be2d3", true, Level::Error), [""; 0]);
+    assert_one_error(dir.path(), "managerToken: ${TOKEN}", "placeholder");
+    assert_one_error(dir.path(), "retention: {maxAge: 6m}", "180d");
+    assert_one_error(dir.path(), "stress: true", "tokenAuthOn: false");
+    assert_one_error(dir.path(), "cluster: {nodeId: 1, initNodes: [1@a:1, 2@b:1], addr: 127.0.0.1:0}", "cluster.token");
+    let intended = "mode: test\nretention: {maxAge: 6m}\nstress: true\ntokenAuthOn: false";
+    assert_eq!(texts(dir.path(), intended, Level::Error), [""; 0]);
 }
 
 #[test]
@@ -329,7 +319,8 @@ fn raft_link_is_judged_as_at_a_start() {
     let path = |name: &str| dir.path().join(name);
     fs::create_dir_all(path("data/cluster")).unwrap();
     std::os::unix::fs::symlink(path("disk"), path("data/raft")).unwrap();
-    assert_eq!(texts(dir.path(), "", false, Level::Error), [""; 0], "a first start removes the link");
+    assert_eq!(texts(dir.path(), "", Level::Error), [""; 0], "a first start removes the link");
+    ProtectionRecord::default().write(&path("data")).unwrap();
     fs::write(path("data/cluster/identity"), "").unwrap();
     assert_one_error(dir.path(), "", "the target of the link");
     ["disk", "empty"].iter().for_each(|name| fs::create_dir(path(name)).unwrap());
@@ -342,14 +333,14 @@ fn cluster_port_is_checked_unless_the_node_is_alone() {
     let dir = tempfile::tempdir().unwrap();
     let occupied = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let alone = format!("cluster:\n  addr: {}\n", occupied.local_addr().unwrap());
-    assert_eq!(texts(dir.path(), &alone, false, Level::Error), [""; 0]);
+    assert_eq!(texts(dir.path(), &alone, Level::Error), [""; 0]);
     assert_one_error(dir.path(), &format!("{alone}  token: 0123456789abcdef"), "cluster.addr");
 }
 
 #[test]
 fn range_that_runs_its_minimum_is_a_warning() {
     let dir = tempfile::tempdir().unwrap();
-    let warnings = texts(dir.path(), "workers: {user: {min: 1, max: 4}, oneProcess: true}", false, Level::Warning);
+    let warnings = texts(dir.path(), "workers: {user: {min: 1, max: 4}, oneProcess: true}", Level::Warning);
     assert!(warnings.iter().any(|text| text.starts_with("with workers.oneProcess")), "{warnings:?}");
 
     let file = dir.path().join("wukongim.yaml");

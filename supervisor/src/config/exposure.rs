@@ -1,4 +1,4 @@
-//! Finds the changes of a configuration that let more machines or users in.
+//! Finds the changes of a configuration that let more machines in.
 
 use std::net::SocketAddr;
 
@@ -8,7 +8,7 @@ use wk_types::Daemon;
 use super::{Config, LoadError, PublicAddr, peer_addr, public_addrs};
 
 /// Listeners of `new` that other machines can reach, and that were closed to some of them with `old`.
-pub(crate) fn opened_addrs(old: &Settings, new: &Settings) -> Vec<PublicAddr> {
+fn opened_addrs(old: &Settings, new: &Settings) -> Vec<PublicAddr> {
     let old_addrs = all_addrs(old);
     let mut addrs = all_addrs(new);
     addrs.retain(|new| {
@@ -22,10 +22,8 @@ pub(super) fn reject_if_incomplete(running: &Settings, new: &Config) -> Result<(
     let Some(problem) = new.env_file_problems.iter().find(|problem| problem.may_hide_a_setting()) else {
         return Ok(());
     };
-    let opened = opened_addrs(running, &new.settings).into_iter().map(|a| format!("open {} = {}", a.key, a.addr));
-    let kept = new.settings.security_settings();
-    let lost = running.security_settings().into_iter().filter(|setting| !kept.contains(setting));
-    let changes: Vec<String> = opened.chain(lost.map(|setting| format!("drop {setting}"))).collect();
+    let opened = opened_addrs(running, &new.settings);
+    let changes: Vec<String> = opened.iter().map(|addr| format!("open {} = {}", addr.key, addr.addr)).collect();
     if changes.is_empty() {
         return Ok(());
     }

@@ -6,10 +6,9 @@ use std::sync::Arc;
 use wk_config::{Env, LoadedConfig};
 use wk_ctl::config_loading::is_usable_base;
 use wk_os::error::error_chain;
-use wk_types::Daemon;
 
-use super::{Config, ConfigSource, LoadError, PublicAddr, opened_addrs};
-use crate::config_diff::{apply_pinned, fingerprints, parse_values, pinned_values};
+use super::{Config, ConfigSource, LoadError};
+use crate::config_diff::{apply_pinned, fingerprints, pinned_values};
 
 impl Config {
     /// Adapts this configuration to daemons that run with `running_json`. They keep the values of the keys
@@ -25,36 +24,17 @@ impl Config {
         Ok(Self { runtime_dir, earlier_settings, ..self })
     }
 
-    /// Adapts this configuration to the daemons of an earlier supervisor. They also keep each address for clients that
-    /// would be open to more machines. A restarted gateway could otherwise open it before the workers check tokens.
-    pub fn for_takeover(mut self, running_json: &str, runtime_dir: Option<&Path>) -> Result<Self, LoadError> {
-        let (running, _) = wk_config::Config::from_json_lenient(running_json)?;
-        let mut opened = opened_addrs(&running, &self.settings);
-        opened.retain(|addr| addr.daemon == Daemon::Gateway);
-        if self.settings.token_auth_on && !opened.is_empty() {
-            let running_values = running.to_map();
-            let mut values = parse_values(&self.json);
-            for PublicAddr { key, addr, .. } in opened {
-                values.insert(key.to_owned(), running_values.get(key).cloned().unwrap_or_default());
-                self.warnings.push(format!("{key} = {addr} opens with `wkctl reload --apply`"));
-            }
-            // Serializing a map of strings cannot fail.
-            self = self.with_values(&serde_json::to_string(&values).unwrap_or_default())?;
-        }
-        self.for_running_node(running_json, runtime_dir)
-    }
-
     /// Replaces the values, and keeps the sources and warnings.
     fn with_values(self, json: &str) -> Result<Self, LoadError> {
         let values = LoadedConfig {
             config: wk_config::Config::from_json(json)?,
             warnings: self.warnings,
             sources: self.key_sources,
-            ignored_values: self.ignored_problems,
             overridden: self.overridden,
             ..LoadedConfig::default()
         };
-        Self::build(&self.source, &self.env, values, rustix::process::geteuid().as_raw(), is_usable_base)
+        let config = Self::build(&self.source, &self.env, values, rustix::process::geteuid().as_raw(), is_usable_base)?;
+        Ok(Self { protection_settings: self.protection_settings, refusal_reason: self.refusal_reason, ..config })
     }
 
     /// Builds the configuration that was in use before the file was refused.

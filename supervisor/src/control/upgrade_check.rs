@@ -14,6 +14,7 @@ use wk_types::{Daemon, Exit, features};
 use super::program_trial::ProgramTrial;
 use super::responses::is_selected;
 use super::state::ControlState;
+use crate::check;
 use crate::config::Config;
 use crate::limits::CALL_TIMEOUT;
 use crate::observe::sampler::has_binary_changed;
@@ -48,7 +49,8 @@ pub(super) async fn check_request(
 /// Checks the installed programs that `reload --apply` would start, with the new configuration. A daemon that keeps its
 /// fallback is left out. The reload itself reports a configuration that is invalid.
 pub(super) async fn check_reload(state: &ControlState, actor: &Actor) -> Result<Result<(), CommandRefusal>, Status> {
-    let Ok(loaded) = state.call_engine(|engine| engine.config()).await?.reload() else { return Ok(Ok(())) };
+    let running = state.call_engine(|engine| engine.config()).await?;
+    let Ok(loaded) = check::reload(&running) else { return Ok(Ok(())) };
     let Some((config, names)) = state.call_engine(move |engine| engine.preview_reload(loaded)).await? else {
         return Ok(Ok(()));
     };

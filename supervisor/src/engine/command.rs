@@ -18,8 +18,10 @@ use super::control_sockets::SocketKind;
 use super::launcher::check_fd_budget;
 use super::reexec::{HandoverParts, ReexecCaller};
 use super::{Engine, Msg, reload};
+use crate::check;
 use crate::config::Config;
 use crate::config_diff::parse_values;
+use crate::listeners::BindError;
 use crate::observe::events::new_event;
 use crate::os::blocking::run_blocking;
 use crate::os::program_file;
@@ -156,10 +158,7 @@ impl Engine {
         self.begin_op_as(request, None)
     }
 
-    fn begin_op_as(&mut self, mut request: Request, actor: Option<&Actor>) -> Result<u64, CommandRefusal> {
-        // The new gateway may listen on more addresses than the old one.
-        request.params.user_workers_first =
-            request.kind == OpKind::Roll && reload::awaits_token_check(self.config.get(), &self.process_table);
+    fn begin_op_as(&mut self, request: Request, actor: Option<&Actor>) -> Result<u64, CommandRefusal> {
         // A retry of a finished operation gets the same result, and the work is not repeated.
         if let Some(id) = self.operations.find_by_idempotency_key(&request.params.idempotency_key) {
             return Ok(id);
@@ -283,7 +282,7 @@ impl Engine {
     /// Configuration to which `reload --apply` would lead, and the daemons whose installed programs it would start.
     /// `None`: it would be refused, or start no installed program.
     pub(crate) fn preview_reload(&self, loaded: Config) -> Option<(Config, Vec<String>)> {
-        let (config, report) = self.config.prepare_reload(self.now(), loaded, &self.process_table, true).ok()?;
+        let (config, report) = self.config.prepare_reload(loaded, &self.process_table).ok()?;
         let mut names = Vec::new();
         for &InstanceName { daemon, .. } in report.stale() {
             let installed = program_file::id_at(&config.program_path(daemon));
@@ -299,7 +298,9 @@ impl Engine {
         self.notifier.notify_reloading();
         let config = self.config.get().clone();
         self.inbox.spawn(async move {
-            Msg::ConfigLoaded(run_blocking(move || config.reload().map(Box::new)).await.map_err(|e| error_chain(&e)))
+            Msg::ConfigLoaded(
+                run_blocking(move || check::reload(&config).map(Box::new)).await.map_err(|e| error_chain(&e)),
+            )
         });
     }
 
@@ -343,7 +344,9 @@ impl Engine {
             }
             // After a signal, the line on the console says this already.
             if actor.is_some() {
-                refusal.message += "; the old configuration stays in use";
+                // A message that ends with a line break has lines to copy.
+                let separator = if refusal.message.ends_with('\n') { "\n" } else { "; " };
+                refusal.message += &format!("{separator}the old configuration stays in use");
             }
         }
         if actor.is_some() {
@@ -361,15 +364,17 @@ impl Engine {
         dry_run: bool,
         actor: Option<&Actor>,
     ) -> Result<pb::ReloadReply, CommandRefusal> {
-        let (new, mut report) = self.config.prepare_reload(self.now(), new, &self.process_table, apply || dry_run)?;
+        let (new, mut report) = self.config.prepare_reload(new, &self.process_table)?;
+        let to_refusal = |err: BindError| CommandRefusal::new(Exit::BadConfig, err.to_string());
+        self.ports.probe_changes(self.config.get(), &new).map_err(to_refusal)?;
         if dry_run {
             return Ok(report.into_dry_run_reply());
         }
         let result = self.ports.reconfigure(&self.config.get().public_addrs, &new.public_addrs, &mut self.notifier);
-        result.map_err(|e| CommandRefusal::new(Exit::BadConfig, e.to_string()))?;
+        result.map_err(to_refusal)?;
         self.process_table.reconfigure(new.spec.clone(), new.slots.clone());
         self.children.set_liveness(new.spec.liveness());
-        self.config.replace(new);
+        self.config.replace(new, &mut report);
         let has_reloaded_certificates = self.children.reload_certificates(self.config.get());
         self.reporter.report_reload(actor, report.record_applied(has_reloaded_certificates));
         if apply {

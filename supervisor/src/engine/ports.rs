@@ -73,6 +73,23 @@ impl Ports {
         self.listeners.close();
     }
 
+    /// Checks that the addresses that `new` adds can be bound, if the listeners are open. Binds each for a moment,
+    /// without listening.
+    pub(super) fn probe_changes(&self, old: &Config, new: &Config) -> Result<(), BindError> {
+        if self.listeners.is_closed() {
+            return Ok(());
+        }
+        for added in new.required_addrs().filter(|addr| old.required_addrs().all(|other| other != *addr)) {
+            let mut probed = added.addr;
+            // The node still holds this port, so only the IP address can be tried.
+            if old.required_addrs().any(|held| held.addr.port() == probed.port()) {
+                probed.set_port(0);
+            }
+            bind_socket(probed, false).map_err(|err| BindError::new(*added, err))?;
+        }
+        Ok(())
+    }
+
     /// Applies changed addresses, if the listeners are open. Also replaces the copies in systemd, because an old copy
     /// would still queue clients that no daemon answers.
     pub(super) fn reconfigure(

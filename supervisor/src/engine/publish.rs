@@ -153,7 +153,6 @@ fn node_status(
         ranges,
         waiting_keys: config.pending_keys.clone(),
         config_refused: config.refusal_reason.clone().unwrap_or_default(),
-        left_out: config.ignored_problems.iter().map(wk_config::Problem::to_ignored_warning).collect(),
         ..Default::default()
     }
 }

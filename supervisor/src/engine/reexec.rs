@@ -135,14 +135,13 @@ impl Reexec {
         let HandoverParts { config, state_files, ports, children, programs } = parts;
         let mut handover = Handover {
             registry: state_files.registry_text()?,
-            pinned_values: crate::config_diff::pinned_values(&config.json),
             config: config.json.clone(),
             working_dir: config.env.working_dir().map(Into::into),
-            sources: Some(HandoverSources {
+            sources: HandoverSources {
                 paths: config.source.clone(),
                 env_files: config.source.env_files.clone(),
                 runtime_dir: config.runtime_dir.clone(),
-            }),
+            },
             control: pass_fd(self.context.control.as_fd())?,
             node_table: pass_fd(self.context.node_table.as_fd())?,
             ..Handover::default()

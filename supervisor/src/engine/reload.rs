@@ -7,12 +7,11 @@ use wk_config::Effect;
 use wk_os::error::error_chain;
 use wk_proto::supervisor::v1 as pb;
 use wk_proto::{Reason, reasons};
-use wk_types::{Daemon, Exit, InstanceName, Pool};
+use wk_types::{Daemon, Exit, InstanceName};
 
-use crate::config::{Config, opened_addrs};
+use crate::config::Config;
 use crate::config_diff::{Change, diff, parse_values};
 use crate::console::Console;
-use crate::process_table::backoff::Time;
 use crate::process_table::{CommandRefusal, OpKind, ProcessTable, Request};
 use crate::takeover::last_config;
 
@@ -46,14 +45,11 @@ impl ActiveConfig {
         &self.0
     }
 
-    /// Checks a loaded configuration, and adapts it to the running node. Changes nothing. `will_roll`: the stale
-    /// instances will be replaced at once.
+    /// Adapts a validated configuration to the running node. Changes nothing.
     pub(super) fn prepare_reload(
         &self,
-        now: Time,
         new: Config,
         table: &ProcessTable,
-        will_roll: bool,
     ) -> Result<(Config, ReloadReport), CommandRefusal> {
         let current = self.get();
         let changes = diff(&current.settings, &new.settings);
@@ -63,8 +59,6 @@ impl ActiveConfig {
         new.earlier_settings.extend(current.earlier_settings.clone());
         let in_use: Vec<(Daemon, u64)> = fingerprints(table).map(|(name, value)| (name.daemon, value)).collect();
         new.earlier_settings.retain(|key, _| in_use.contains(key));
-        self.check_opened_ports(now, &new, table, will_roll)?;
-        new.spec.validate().map_err(|e| CommandRefusal::new(Exit::BadConfig, e.to_string()))?;
         let mut warnings = new.warnings.clone();
         if new.source.file.is_none() {
             warnings.push(NO_FILE_WARNING.to_owned());
@@ -77,27 +71,8 @@ impl ActiveConfig {
         Ok((new, ReloadReport { changes, stale, warnings, disconnects, message: String::new(), roll_op: None }))
     }
 
-    /// Refuses to open a port for clients unless a roll first replaces the workers that check no tokens.
-    fn check_opened_ports(
-        &self,
-        now: Time,
-        new: &Config,
-        table: &ProcessTable,
-        will_roll: bool,
-    ) -> Result<(), CommandRefusal> {
-        let opened = opened_addrs(&self.0.settings, &new.settings);
-        let Some(addr) = opened.iter().find(|addr| addr.daemon == Daemon::Gateway) else { return Ok(()) };
-        let is_held =
-            table.views(now).iter().any(|view| view.on_hold && view.name.daemon == Daemon::Worker(Pool::User));
-        if !awaits_token_check(new, table) || will_roll && !is_held {
-            return Ok(());
-        }
-        let advice = if is_held { "run `wkctl unhold worker.user` first" } else { "use `wkctl reload --apply`" };
-        let text = format!("{} = {} must not open before worker.user checks tokens: {advice}", addr.key, addr.addr);
-        Err(CommandRefusal::new(Exit::BadConfig, text))
-    }
-
-    pub(super) fn replace(&mut self, new: Config) {
+    pub(super) fn replace(&mut self, new: Config, report: &mut ReloadReport) {
+        report.warnings.extend(new.record_protections().err());
         self.0 = Arc::new(new);
         self.save();
     }
@@ -193,14 +168,6 @@ pub(super) fn stale_settings(
     let stale = stale_instances(config, table);
     let fingerprints = fingerprints(table).filter(|(name, _)| stale.contains(name));
     fingerprints.map(|(name, value)| (name, config.earlier_settings.get(&(name.daemon, value)).cloned())).collect()
-}
-
-/// Whether the configuration requires tokens, and a user worker may still accept logins without them.
-pub(super) fn awaits_token_check(config: &Config, table: &ProcessTable) -> bool {
-    config.settings.token_auth_on
-        && stale_settings(config, table).iter().any(|(name, settings)| {
-            name.daemon == Daemon::Worker(Pool::User) && settings.as_ref().is_none_or(|s| !s.token_auth_on)
-        })
 }
 
 /// Fingerprint of the configuration of each process.

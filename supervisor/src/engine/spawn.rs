@@ -20,13 +20,13 @@ use wk_types::{Daemon, InstanceName};
 
 use crate::config::Config;
 use crate::engine::sandbox;
-use crate::engine::store_links;
 use crate::limits::LINK_BACKLOG;
 use crate::listeners::ListenerFds;
 use crate::os::cgroup::Cgroups;
 use crate::os::sys::{EXEC_STEP, LaunchError, Program};
 use crate::process_table::cause::FailureCause;
 use crate::spec::DaemonSpec;
+use crate::store_links;
 
 /// When memory runs out, the kernel kills a trial before any daemon.
 const TRIAL_OOM_SCORE: i16 = 1000;

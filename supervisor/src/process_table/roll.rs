@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use wk_proto::reasons;
 use wk_telemetry::report_broken_invariant;
-use wk_types::{Daemon, Exit, InstanceName, Pool};
+use wk_types::{Daemon, Exit, InstanceName};
 
 use super::backoff::Time;
 use super::demand::Demand;
@@ -326,9 +326,6 @@ pub(super) fn replacement_order(
     let mut queue: Vec<InstanceName> = targets.iter().copied().collect();
     if request.kind == OpKind::Roll && request.params.surge > 0 {
         queue.sort_by_key(|n| (n.daemon, instances.is_ready(*n)));
-    }
-    if request.params.user_workers_first {
-        queue.sort_by_key(|n| n.daemon != Daemon::Worker(Pool::User));
     }
     queue
 }

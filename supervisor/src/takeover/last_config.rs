@@ -6,10 +6,10 @@
 use std::io;
 
 use wk_config::Env;
-use wk_ctl::config_loading::EnvFiles;
 use wk_ctl::installation::env_files_of_this_process;
 use wk_ctl::saved_config::{ConfigOrigin, NodeDirs, SavedConfig};
 
+use crate::check;
 use crate::config::{Config, ConfigSource, LoadError};
 
 pub fn save(config: &Config) -> io::Result<()> {
@@ -22,23 +22,25 @@ pub fn save(config: &Config) -> io::Result<()> {
 }
 
 /// Loads the configuration. If daemons of the node run, keeps their folders and their other keys that only change at
-/// the next start. If the file is refused, keeps their whole configuration.
+/// the next start. If the file is refused, keeps their whole configuration. Without running daemons, the caller
+/// validates it, when it has the data folder.
 ///
 /// # Errors
 /// The configuration is refused, and no such daemons are running.
 pub fn load(source: &ConfigSource, env: &Env) -> Result<Config, LoadError> {
-    let env_files = EnvFiles::applied(env_files_of_this_process(source, env));
+    let env_files = env_files_of_this_process(source, env);
     let source = ConfigSource { env_files, ..source.absolute_paths() };
-    let load = |env: &Env| Config::load(&source, env).and_then(Config::check_files_limit);
-    let loaded = load(env);
+    let loaded = Config::load(&source, env);
     let origin = ConfigOrigin::new(&source, env);
     let dirs = loaded.as_ref().ok().map(|config| NodeDirs { runtime: &config.runtime_dir, data: &config.data_dir });
     let Some((dir, saved)) = SavedConfig::find_running(&origin, dirs) else { return loaded };
     // Relative paths refer to the folder in which the node was started.
-    let env = match saved.working_dir {
+    let env = match &saved.working_dir {
         Some(working_dir) if saved.origin.has_same_paths(&origin) => env.clone().with_working_dir(working_dir),
         _ => env.clone(),
     };
-    let config = load(&env).or_else(|error| Config::from_saved(&source, &env, &saved.json, &error))?;
-    config.for_takeover(&saved.json, Some(&dir))
+    let valid = Config::load(&source, &env)
+        .and_then(|config| check::validate(&config, saved.settings().as_ref()).map(|()| config));
+    let config = valid.or_else(|error| Config::from_saved(&source, &env, &saved.json, &error))?;
+    config.for_running_node(&saved.json, Some(&dir))
 }

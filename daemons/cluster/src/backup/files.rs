@@ -194,7 +194,7 @@ mod tests {
             plugins_dir: plugins_dir.clone(),
             plugin_data_dir: plugins_dir.join("plugindata"),
             config_file: Some(write_file("my.yaml")),
-            security_settings: Vec::new(),
+            protections: Vec::new(),
         };
         let names = |extra_files: &ExtraFiles, with_plugins| {
             let files = extra_files.list(with_plugins).unwrap();

@@ -14,8 +14,8 @@ pub struct ExtraFiles {
     /// Folder with the data of plugins.
     pub plugin_data_dir: PathBuf,
     pub config_file: Option<PathBuf>,
-    /// Security settings of this node, which a restored node needs too.
-    pub security_settings: Vec<String>,
+    /// Protections of the data, which a restored node needs too.
+    pub protections: Vec<String>,
 }
 
 impl ExtraFiles {
@@ -28,7 +28,7 @@ impl ExtraFiles {
             plugins_dir: config.plugins_path(),
             plugin_data_dir: config.plugin_data_path(),
             config_file: None,
-            security_settings: config.security_settings(),
+            protections: config.protections(),
         }
     }
 }

@@ -55,16 +55,6 @@ pub enum RestoreError {
         /// Time of the backup.
         backup_time: String,
     },
-    /// The data were protected by settings that this node lacks. Without them anybody could get in.
-    #[error(
-        "the restored data were protected by settings that this node lacks: {}. Set them as in wukongim.restored.yaml, \
-         which `wkctl restore` has written, or start the node with that file. To do without them, restore with \
-         --other-settings", missing.join(", ")
-    )]
-    MissingSettings {
-        /// The missing settings, in the form of the configuration file.
-        missing: Vec<String>,
-    },
     /// The log folder contains the log of other data.
     #[error("{} has the raft log of other data, not of those that were restored: move its files away, or set \
         storage.raftDir to an empty folder", dir.display())]
@@ -109,10 +99,6 @@ pub fn finish_restore(config: &Config, options: &Options, now_ms: i64) -> Result
     let backup_ms = i64::try_from(marker.created_at_ms).unwrap_or(i64::MAX);
     if now_ms < backup_ms {
         return Err(RestoreError::ClockBehind { now: format_time(now_ms), backup_time: format_time(backup_ms) }.into());
-    }
-    let missing = marker.missing_security_settings(&config.backup_files.security_settings);
-    if !missing.is_empty() {
-        return Err(RestoreError::MissingSettings { missing }.into());
     }
     let identity = Identity::load_or_create(&config.dir, config.node, false)?;
     claim_raft_dir(&config.raft_dir, &identity.cluster_id)?;

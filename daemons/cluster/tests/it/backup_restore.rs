@@ -233,17 +233,6 @@ async fn restore_refuses_slow_clock_weaker_auth_and_foreign_log() {
     let clock_error = open_error().await;
     assert!(clock_error.contains("2030-03-17T17:46:40Z"), "{clock_error}");
     assert!(clock_error.contains("set the clock"), "{clock_error}");
-    let security_settings = vec!["tokenAuthOn: true".to_owned(), "managerToken".to_owned()];
-    RestoreMarker { security_settings: security_settings.clone(), ..restore_marker(&manifest) }
-        .write(dir.path())
-        .unwrap();
-    let protection_error = open_error().await;
-    assert!(protection_error.contains("lacks: tokenAuthOn: true, managerToken"), "{protection_error}");
-    assert!(dir.path().join(RestoreMarker::PATH).exists(), "{protection_error}");
-    let backup_files = ExtraFiles { security_settings, ..config.backup_files.clone() };
-    finish_restore(&Config { backup_files, ..config.clone() }, &Options::new(1 << 20), unix_ms())
-        .expect("a node that has them");
-    std::fs::remove_dir_all(&config.raft_dir).unwrap();
     restore_marker(&manifest).write(dir.path()).unwrap();
     copy_dir(&source_dir.path().join("raft"), &config.raft_dir);
     for _ in 0..2 {

@@ -42,11 +42,9 @@ pub struct Manifest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "since")]
     pub base: Option<BaseBackup>,
-    /// Security settings that were active on the node (`wk_config::Config::security_settings`), whether set by file,
-    /// environment or flag.
+    /// Protections of the data (`wk_config::Config::protections`), whether set by file, environment or flag.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[serde(rename = "protections")]
-    pub security_settings: Vec<String>,
+    pub protections: Vec<String>,
     /// The node has checked the blocks of all table files. Releases before 0.5 did not.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub verified: bool,
@@ -184,10 +182,6 @@ pub struct RestoreMarker {
     /// The data were salvaged from the folder of a stopped node. So no node has delivered their pending events.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub from_data_folder: bool,
-    /// Security settings that were active when the backup was made. The node does not serve the data without them.
-    #[serde(default)]
-    #[serde(rename = "protections")]
-    pub security_settings: Vec<String>,
     /// Databases that have to be merged into the main one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub parts: Vec<BackupPart>,
@@ -207,13 +201,6 @@ impl RestoreMarker {
             Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(err) => Err(err),
         }
-    }
-
-    /// Returns the security settings of the backup that are not in `active`. The node does not serve the data without
-    /// them.
-    #[must_use]
-    pub fn missing_security_settings(&self, active: &[String]) -> Vec<String> {
-        self.security_settings.iter().filter(|setting| !active.contains(setting)).cloned().collect()
     }
 
     /// Writes and syncs the marker.

@@ -33,7 +33,7 @@ fn manifest(files: Vec<FileEntry>) -> Manifest {
         created_at_ms: CREATED_AT_MS,
         id_time_max_ms: CREATED_AT_MS,
         base: None,
-        security_settings: Vec::new(),
+        protections: Vec::new(),
         parts: Vec::new(),
         files,
         ..Manifest::default()
@@ -216,7 +216,6 @@ fn restore_marker_round_trips() {
         id_time_max_ms: 6,
         cluster: "c1".to_owned(),
         salvage: true,
-        security_settings: vec!["tokenAuthOn: true".to_owned()],
         parts: vec![BackupPart { node: 2, shards: vec![1, 4] }],
         ..RestoreMarker::default()
     };

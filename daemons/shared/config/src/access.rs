@@ -29,22 +29,6 @@ impl Config {
             && !self.cluster.joins_existing()
             && !self.auth.users.iter().any(is_admin)
     }
-
-    /// Returns the active settings that restrict access or protect data, written as in the configuration file.
-    /// Removing any of them would make the node less secure.
-    pub fn security_settings(&self) -> Vec<String> {
-        let all = [
-            ("tokenAuthOn: true", self.token_auth_on),
-            ("managerToken", !self.manager_token.is_empty()),
-            ("customerService.visitorsOn: false", !self.customer_service.visitors_on),
-            ("whitelistOffOfPerson: false", !self.whitelist_off_of_person),
-            ("hooks.beforeSend.url", !self.hooks.before_send.url.is_empty()),
-            ("disableEncryption: false", !self.disable_encryption),
-            ("httpsOnly: true", self.https_only),
-            ("clients.deny", !self.clients.deny.is_empty()),
-        ];
-        all.into_iter().filter(|(_, is_active)| *is_active).map(|(setting, _)| setting.to_owned()).collect()
-    }
 }
 
 /// Warns about what the settings open: logins without a token, the demo, and ports without a token or TLS.

@@ -128,7 +128,7 @@ mod tests {
             (&after.webhook, &after.manager_token, after.mode),
             (&before.webhook, &before.manager_token, before.mode)
         );
-        assert_eq!(after.security_settings(), before.security_settings());
+        assert_eq!(after.protections(), before.protections());
         assert!(text.contains("cluster.nodeId"), "{text}");
         assert!(!text.contains("0123456789abcdef"), "{text}");
         assert!(relocate(b"a: [", &[]).is_none());

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::unistd::Uid;
-use wk_config::{Config, ConfigError, Env, Inputs, JsonError, LoadedConfig, Problem, RuntimeError};
+use wk_config::{Config, ConfigError, Env, Inputs, JsonError, LoadedConfig, ProtectionRecord, RuntimeError};
 use wk_types::{Daemon, Incarnation, InstanceName};
 
 use crate::args::Args;
@@ -70,6 +70,9 @@ pub enum LaunchError {
     /// The configuration that this process loaded is invalid. The text has one line for each problem.
     #[error(transparent)]
     Config(#[from] ConfigError),
+    /// The data must not be served with this configuration.
+    #[error(transparent)]
+    Protections(Box<dyn std::error::Error + Send + Sync>),
     /// The runtime folder cannot be used.
     #[error("runtime folder")]
     Runtime(#[from] RuntimeError),
@@ -91,7 +94,7 @@ impl LaunchError {
     pub fn exit_code(&self) -> Exit {
         match self {
             Self::BadInstance(_) | Self::WrongDaemon { .. } | Self::Missing(_) | Self::Fd(_) => Exit::Usage,
-            Self::Json(_) | Self::Config(_) | Self::Runtime(_) => Exit::BadConfig,
+            Self::Json(_) | Self::Config(_) | Self::Protections(_) | Self::Runtime(_) => Exit::BadConfig,
             Self::Io { .. } => Exit::Temporary,
         }
     }
@@ -205,6 +208,7 @@ impl Launch {
         }
         let slots = parse_slots(env.get("WK_SLOTS").unwrap_or_default(), instance.slot);
         let runtime_dir = PathBuf::from(var("WK_RUNTIME")?);
+        wk_config::check_upgrade(&config, &runtime_dir).map_err(LaunchError::Protections)?;
         config.resolve_node_id(&runtime_dir);
         let config = Arc::new(config);
         Ok(Self {
@@ -231,13 +235,23 @@ impl Launch {
             _ => NamedFds::default(),
         };
         let (mut loaded, dir) = load_config_and_dir(args, env)?;
+        let data_dir = loaded.config.data_path();
+        ProtectionRecord::read(&data_dir)
+            .and_then(|record| record.check(&loaded.protection_settings(), &data_dir))
+            .map_err(|err| LaunchError::Protections(err.into()))?;
+        // The cluster daemon creates the data, and the api reads each protection that a missing key can drop.
+        if matches!(daemon, Daemon::Cluster | Daemon::Api)
+            && !args.check_config
+            && let Err(err) = ProtectionRecord::for_config(&loaded.config).write(&data_dir)
+        {
+            loaded.warnings.push(format!("the protections of the data were not recorded: {err}"));
+        }
         loaded.config.resolve_node_id(&dir);
         create_private_dir(&dir)?;
         let mut launch = Self::in_dir(InstanceName { daemon, slot: args.slot }, Arc::new(loaded.config), &dir)?;
         launch.is_systemd_native = true;
         launch.last_exit = LastExit::take(&dir, launch.instance);
-        launch.warnings =
-            loaded.ignored_values.iter().map(Problem::to_ignored_warning).chain(loaded.warnings).collect();
+        launch.warnings = loaded.warnings;
         launch.take_public_listeners(passed_fds)?;
         Ok(launch)
     }

@@ -12,7 +12,8 @@ const VALUES: &str = "7 true false 7s 77MiB 127.0.0.1:7 a=77MiB release zh slack
 
 /// Settings without which other keys are ignored.
 const FEATURES_ON: &str = r#"{
-    "tokenAuthOn": "true", "managerToken": "t", "clients.addr": "0.0.0.0:1", "cluster.token": "sixteen-letters.",
+    "customerService.visitorsOn": "true", "managerToken": "t", "clients.addr": "0.0.0.0:1",
+    "cluster.token": "sixteen-letters.",
     "wssAddr": "0.0.0.0:2", "tlsAddr": "0.0.0.0:3", "datasource.addr": "http://b", "hooks.beforeSend.url": "http://b",
     "webhook.httpAddr": "http://b", "webhook.endpoints.1.url": "http://b", "alerts.receivers.1.url": "http://b"
 }"#;

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::json;
 use wk_backup::{DamagedChannel, LostFile, RESTORE_TEMP_DIR, RestoreMarker, SalvageReport};
-use wk_config::Env;
+use wk_config::{Env, ProtectionRecord};
 use wk_os::clock::unix_ms_u64;
 use wk_os::disk::DiskSpace;
 use wk_types::Exit;
@@ -60,6 +60,10 @@ pub(crate) fn run(
     let mut report = salvage_databases(&old, &raft, &staging_dir, progress, 2 * old_bytes)?;
     for name in COPIED {
         copy_tree(&old.data.join(name), &staging_dir.join(name), &mut report.files)?;
+    }
+    // Without a readable record, the new data await the gate, which makes the operator look at the settings.
+    if let Ok(record) = ProtectionRecord::read(&old.data) {
+        staged.write_protections(&record)?;
     }
     staged.write_marker(&RestoreMarker {
         created_at_ms: unix_ms_u64(),

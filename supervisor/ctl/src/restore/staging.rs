@@ -7,6 +7,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, lchown};
 use std::path::{Path, PathBuf};
 
 use wk_backup::{RESTORE_TEMP_DIR, RestoreMarker};
+use wk_config::ProtectionRecord;
 
 use super::target_paths::{TargetPaths, is_empty_dir, unused_path};
 use crate::backup::partial_file::io_failure;
@@ -108,6 +109,11 @@ impl StagedRestore {
         let staging_dir = self.data.join(RESTORE_TEMP_DIR);
         let created = DirBuilder::new().recursive(true).mode(0o700).create(staging_dir.join("cluster"));
         created.and_then(|()| marker.write(&staging_dir)).map_err(|err| io_failure(&staging_dir, &err))
+    }
+
+    pub(super) fn write_protections(&self, record: &ProtectionRecord) -> Result<(), Failure> {
+        let staging_dir = self.data.join(RESTORE_TEMP_DIR);
+        record.write(&staging_dir).map_err(|err| io_failure(&staging_dir, &err))
     }
 
     /// Moves everything into place. Returns the file with the settings of the backup, if there is one, and the folders

@@ -5,19 +5,18 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use wk_backup::RESTORE_TEMP_DIR;
-use wk_config::{Config, Env, runtime_bases};
+use wk_config::{Env, LoadedConfig, ProtectionSettings, runtime_bases};
 use wk_types::Exit;
 
 use crate::backup::partial_file::io_failure;
+use crate::config_file::{CONTAINER_FILE, ConfigFile, Place};
 use crate::config_loading::{ConfigSource, absolute};
 use crate::failure::Failure;
-use crate::installation::{self, CONFIG_PATH};
+use crate::installation::{self, SUPERVISOR_UNIT};
 use crate::systemd_mode::UnitStates;
 
 /// File in `rootDir` for the settings of the backup, if the node has its own configuration.
 const RESTORED_SETTINGS_FILE: &str = "wukongim.restored.yaml";
-/// Configuration file of a container, in the home folder.
-const CONTAINER_CONFIG_FILE: &str = "wukongim/wk.yaml";
 /// Folder that every new file system contains.
 const LOST_AND_FOUND: &str = "lost+found";
 /// Subfolders that may exist without `cluster`, because a restore moves them into place first, or a failed start left
@@ -43,8 +42,8 @@ pub(super) struct TargetPaths {
     pub(super) start_command: String,
     /// Whether the node has no configuration of its own, so that it starts with the settings of the backup.
     pub(super) has_no_config: bool,
-    /// Security settings that the node already has, from its configuration or from variables.
-    pub(super) security_settings: Vec<String>,
+    /// Protections that the node already has, from its configuration or from variables.
+    pub(super) protection_settings: ProtectionSettings,
     /// `cluster.slotGroupCount`.
     pub(super) shard_count: u64,
     /// Whether the configuration names other nodes, or lets them join.
@@ -52,46 +51,36 @@ pub(super) struct TargetPaths {
 }
 
 impl TargetPaths {
-    /// Reads the folders from the configuration in `config_file`. Without `config_file`, uses the defaults if `data` is
-    /// given, and otherwise the configuration of the installed package.
+    /// Reads the folders from the configuration that a start with these options would have.
     pub(super) fn resolve(config_file: Option<&Path>, data: Option<&Path>, env: &Env) -> Result<Self, Failure> {
-        let config_failure = |err: wk_config::ConfigError| Failure::new(Exit::BadConfig, err.to_string());
-        let is_container = installation::is_container(env) && config_file.is_none() && data.is_none();
-        if is_container {
-            return Self::for_container(env);
-        }
-        // If this user cannot check whether the file exists, assume that it does.
-        let is_installed = config_file.map_or_else(
-            || data.is_none() && Path::new(CONFIG_PATH).try_exists().unwrap_or(true),
-            |config_file| config_file == Path::new(CONFIG_PATH),
-        );
-        if is_installed {
+        let options = ConfigSource::new(config_file, data, None);
+        let found = ConfigFile::find(&options, env)?;
+        let place = found.as_ref().map(|file| file.place);
+        let source = ConfigSource { file: found.map(|file| file.path), ..options.clone() };
+        if place == Some(Place::Package) || installation::unit(SUPERVISOR_UNIT).runs(&source) {
             let start_command = format!("systemctl start {}", UnitStates::query().effective_mode().unit_name());
-            return Ok(Self::from_config(&installation::load_config().map_err(config_failure)?, env, start_command));
+            return Ok(Self::from_config(&installation::load()?.values, env, start_command));
         }
         let mut start_command = "wksupervisor run".to_owned();
         if let Some(data) = data {
             start_command += &format!(" --data {}", absolute(data));
         }
-        if let Some(config_file) = config_file {
-            start_command += &format!(" --config {}", absolute(config_file));
+        if let Some(file) = &source.file {
+            start_command += &format!(" --config {}", file.display());
         }
-        let loaded = ConfigSource::new(config_file, data, None).load(env, &[]).map_err(config_failure)?;
-        let paths = Self::from_config(&loaded.values.config, env, start_command);
-        Ok(Self { has_no_config: config_file.is_none(), ..paths })
+        let mut paths = Self::from_config(&source.load(env, &[])?.values, env, start_command);
+        paths.has_no_config = source.file.is_none();
+        if let Ok(ConfigFile { path, place: Place::Container }) = ConfigFile::locate(&options, env, None) {
+            paths.start_command = "docker compose up -d, or as you start this container".to_owned();
+            if paths.has_no_config {
+                paths.settings_file = path;
+            }
+        }
+        Ok(paths)
     }
 
-    /// Folders of a node in a container, which reads one fixed configuration file, if it exists.
-    fn for_container(env: &Env) -> Result<Self, Failure> {
-        let file = Path::new(env.get("HOME").unwrap_or("/root")).join(CONTAINER_CONFIG_FILE);
-        let is_missing = matches!(file.try_exists(), Ok(false));
-        let source = ConfigSource::new(if is_missing { None } else { Some(&file) }, None, None);
-        let config = source.load(env, &[]).map_err(|err| Failure::new(Exit::BadConfig, err.to_string()))?.values.config;
-        let paths = Self::from_config(&config, env, "docker compose up -d, or as you start this container".to_owned());
-        Ok(if is_missing { Self { settings_file: file, has_no_config: true, ..paths } } else { paths })
-    }
-
-    fn from_config(config: &Config, env: &Env, start_command: String) -> Self {
+    fn from_config(loaded: &LoadedConfig, env: &Env, start_command: String) -> Self {
+        let config = &loaded.config;
         // Resolve symbolic links, so that a link to another disk is not replaced.
         let canonical = |path: PathBuf| fs::canonicalize(&path).unwrap_or(path);
         let data = config.data_path();
@@ -108,7 +97,7 @@ impl TargetPaths {
             settings_file: config.root_path().join(RESTORED_SETTINGS_FILE),
             start_command,
             has_no_config: false,
-            security_settings: config.security_settings(),
+            protection_settings: loaded.protection_settings(),
             shard_count: config.cluster.slot_group_count.into(),
             is_multi_node: config.cluster.is_multi_node(),
         }
@@ -117,7 +106,7 @@ impl TargetPaths {
     /// Command that starts this node. `settings_file`: file with the settings of the backup.
     pub(super) fn start_command(&self, settings_file: Option<&Path>) -> String {
         // In a container the node reads this file by default.
-        let config_arg = settings_file.filter(|file| self.has_no_config && !file.ends_with(CONTAINER_CONFIG_FILE));
+        let config_arg = settings_file.filter(|file| self.has_no_config && !file.ends_with(CONTAINER_FILE));
         config_arg.map_or_else(
             || self.start_command.clone(),
             |file| format!("{} --config {}", self.start_command, file.display()),

@@ -126,14 +126,14 @@ fn restores_files_to_their_target_folders() {
 }
 
 /// A backup with this configuration.
-fn write_backup_with_config(path: &Path, config: &str, security_settings: &[&str]) {
-    let security_settings = security_settings.iter().map(|setting| (*setting).to_owned()).collect();
+fn write_backup_with_config(path: &Path, config: &str, protections: &[&str]) {
+    let protections = protections.iter().map(|setting| (*setting).to_owned()).collect();
     let files = [(CONFIG_ENTRY, config.as_bytes()), (SST_FILE, TABLE)];
     let list = files.iter().map(|(name, text)| FileEntry::new(*name, text.len().try_into().unwrap())).collect();
     let manifest = Manifest {
         format: FORMAT_VERSION,
         created_at_ms: BACKUP_TIME_MS,
-        security_settings,
+        protections,
         files: list,
         ..Manifest::default()
     };
@@ -143,7 +143,7 @@ fn write_backup_with_config(path: &Path, config: &str, security_settings: &[&str
 }
 
 #[test]
-fn restores_config_and_records_required_security_settings() {
+fn restores_config_and_records_its_protections() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("node.tar");
     let root = dir.path().join("new");
@@ -160,21 +160,16 @@ fn restores_config_and_records_required_security_settings() {
         (restored_config.data_path(), restored_config.token_auth_on, restored_config.cluster.node_id),
         (paths.data.clone(), true, wk_config::Cluster::default().node_id)
     );
-    let required = RestoreMarker::read(&paths.data).unwrap().unwrap().security_settings;
-    assert_eq!(required, ["httpsOnly: true", "managerToken", "tokenAuthOn: true"]);
-    let marker = RestoreMarker::read(&paths.data).unwrap().unwrap();
-    assert_eq!(
-        missing_security_settings(&paths, &marker, Some(&path)),
-        ["httpsOnly: true"],
-        "this setting came from an environment variable"
-    );
+    assert_eq!(ProtectionRecord::read(&paths.data).unwrap().protections, ["httpsOnly: true", "managerToken"]);
+    let refusal = check_protections(&paths, Some(&path)).unwrap_err().to_string();
+    assert!(refusal.contains("lacks: httpsOnly: true."), "only a variable had this one: {refusal}");
     assert!(paths.start_command(Some(&path)).ends_with(&format!("--config {}", path.display())));
 
     let paths = TargetPaths::resolve(None, Some(&dir.path().join("other")), &env).unwrap();
-    let options = RestoreOptions { skip_security_settings: true, ..RestoreOptions::default() };
+    let options = RestoreOptions { drops_protections: true, ..RestoreOptions::default() };
     restore(BackupInputs::open(&file, None).unwrap(), &paths, options, OutputFormat::Name, &AtomicBool::new(false))
         .unwrap();
-    assert!(RestoreMarker::read(&paths.data).unwrap().unwrap().security_settings.is_empty());
+    check_protections(&paths, None).unwrap();
 }
 
 #[test]

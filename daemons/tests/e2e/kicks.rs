@@ -98,6 +98,17 @@ async fn nothing_follows_the_disconnect() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+async fn sign_out_of_all_devices_ends_a_signed_token_of_any_class() -> anyhow::Result<()> {
+    let fixture = Fixture::start().await?;
+    let login = Login::with_flag("ben", 7);
+    let mut watch = Client::connect(fixture.node.tcp_addr().await?, &login).await?;
+    fixture.sign_out("ben", SignOut::DeviceQuit).await?;
+    let event = watch.next_event().await?;
+    ensure!(matches!(event, Event::Disconnect(12, _)), "{event:?}");
+    Ok(())
+}
+
+#[tokio::test]
 async fn kicked_connection_stays_muted_across_a_reexec_and_a_worker_restart() -> anyhow::Result<()> {
     let fixture = Fixture::start().await?;
     let login = fixture.new_phone("ben", "old").await?;

@@ -158,7 +158,10 @@ impl UserAdmin for UserAdminService {
             Ok(value) => vec![parse_device_flag(value)?],
             Err(_) => DeviceFlag::STANDARD.to_vec(),
         };
-        let _kick = KickOnDrop { inbox: &self.inbox, uid: &req.uid, flags: &flags };
+        // A sign-out of all standard classes revokes the signed tokens of every class.
+        let revokes_all = req.device_flag < 0 && self.backend_signs_tokens;
+        let kicked = if revokes_all { (0..=u8::MAX).map(DeviceFlag).collect() } else { flags.clone() };
+        let _kick = KickOnDrop { inbox: &self.inbox, uid: &req.uid, flags: &kicked };
         let (_, _, devices) = self.read_rows(&req.uid, &flags).await?;
         let now_ms = self.cluster.clock().now_ms();
         let row = pb::DeviceRow {

@@ -13,6 +13,7 @@ use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::original::FakeOriginal;
 use wk_testkit::tokens::STORED_TOKENS_ONLY;
 use wk_types::Reason;
+use wk_types::channel::person_channel_id;
 
 use crate::cluster::start_three_nodes;
 
@@ -185,7 +186,7 @@ async fn import_counts_the_members_without_a_token() -> anyhow::Result<()> {
         data["lists"]["group08/2/subscribers"] = json!(["user08", "guest1", "guest2"]);
         data["lists"]["group09/2/subscribers"] = json!(["user09", "guest1"]);
     });
-    original.add_message("guest3@user01", 1, &json!({"from_uid": "guest3"}))?;
+    original.add_message(&person_channel_id("guest3", "user01"), 1, &json!({"from_uid": "guest3"}))?;
     let node = Node::start(&NodeOptions::default()).await?;
     let report = node.wkctl_ok(&["import", &original.url()]).await?;
     assert!(report.contains("warning: members without a token: 3. They cannot log in"), "{report}");

@@ -56,8 +56,10 @@ mod tests {
         write(&usr, "wukongim.service", "TimeoutStopSec=60");
         write(&usr, "wukongim.service.d/20-b.conf", "TimeoutStopSec = 1min 30s");
         assert_eq!(read().1, secs(90));
-        write(&usr, "service.d/99.conf", "TimeoutStopSec=5");
-        assert_eq!(read().1, secs(90), "its own drop-ins override those for all services");
+        write(&usr, "service.d/25.conf", "TimeoutStopSec=5");
+        assert_eq!(read().1, secs(5), "drop-ins for all services are sorted among its own");
+        write(&usr, "wukongim.service.d/25.conf", "RestartSec=1");
+        assert_eq!(read().1, secs(90), "its own drop-in hides that of the same name for all services");
         let first = write(&etc, "wukongim.service.d/10-a.conf", "TimeoutStopSec=40");
         assert_eq!(read().1, secs(90), "sorted by name, whatever the folder");
         write(&etc, "wukongim.service.d/20-b.conf", "RestartSec=1");

@@ -98,6 +98,7 @@ fn restores_files_to_their_target_folders() {
         "data/api/password",
         "data/cluster/data/000007.sst",
         "data/cluster/restored",
+        "data/supervisor/protections",
         "plugins/plugindata/a",
         "plugins/robot",
         "wukongim.restored.yaml",
@@ -219,7 +220,13 @@ fn failed_restore_cleans_up_and_can_be_retried() {
     run_restore(&file, None, &paths, false).unwrap();
     assert_eq!(
         list_files(&node),
-        ["data/api/password", "data/cluster/data/000007.sst", "data/cluster/restored", "plugins/robot"]
+        [
+            "data/api/password",
+            "data/cluster/data/000007.sst",
+            "data/cluster/restored",
+            "data/supervisor/protections",
+            "plugins/robot"
+        ]
     );
 }
 
@@ -286,7 +293,13 @@ fn increment_requires_its_own_base() {
     run_restore(&incremental, Some(&full), &paths, false).unwrap();
     assert_eq!(
         list_files(&node),
-        ["data/api/password", "data/cluster/data/000007.sst", "data/cluster/data/000009.sst", "data/cluster/restored"]
+        [
+            "data/api/password",
+            "data/cluster/data/000007.sst",
+            "data/cluster/data/000009.sst",
+            "data/cluster/restored",
+            "data/supervisor/protections"
+        ]
     );
     assert_eq!(fs::read_to_string(paths.data.join("api/password")).unwrap(), format!("api/password of {newest_ms}"));
     assert_eq!(RestoreMarker::read(&paths.data).unwrap().unwrap().created_at_ms, newest_ms);
@@ -308,7 +321,10 @@ fn salvage_keeps_damaged_table_files() {
     assert!(failure.message.contains("--salvage"), "{failure}");
     assert!(!node.exists(), "{failure}");
     assert_eq!(run_restore(&file, None, &paths, true).unwrap(), Exit::Incomplete, "the exit code reports the loss");
-    assert_eq!(list_files(&node), ["data/api/password", "data/cluster/data/000007.sst", "data/cluster/restored"]);
+    assert_eq!(
+        list_files(&node),
+        ["data/api/password", "data/cluster/data/000007.sst", "data/cluster/restored", "data/supervisor/protections"]
+    );
     assert!(RestoreMarker::read(&paths.data).unwrap().unwrap().salvage);
 }
 

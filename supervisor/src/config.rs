@@ -210,6 +210,7 @@ impl Config {
         is_usable: impl Fn(&Path) -> bool,
     ) -> Result<Self, LoadError> {
         let protection_settings = loaded_config.protection_settings();
+        let shared_settings_hash = loaded_config.comparable_config().fingerprints();
         let LoadedConfig { config, warnings, sources, overridden, .. } = loaded_config;
         let runtime_dir = wk_config::runtime_dir(&config, env, uid, is_usable)?;
         let programs = match env.get("WK_BIN_DIR") {
@@ -221,7 +222,7 @@ impl Config {
         Ok(Self {
             hash: short_hash(&json),
             fingerprints: fingerprints(&config),
-            shared_settings_hash: config.fingerprints(),
+            shared_settings_hash,
             data_dir: config.data_path(),
             logs_dir: config.logs_path(),
             runtime_dir,

@@ -25,7 +25,6 @@ mod publish;
 mod reexec;
 mod reload;
 mod reporter;
-pub(crate) mod sandbox;
 mod shutdown;
 mod spare_fds;
 pub mod spawn;

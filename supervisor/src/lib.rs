@@ -32,6 +32,7 @@ mod output_queue;
 pub mod panic;
 pub mod process_table;
 pub mod roles;
+mod sandbox;
 pub mod service;
 pub mod spec;
 mod state_file;

@@ -344,7 +344,7 @@ fn print_result(
         );
     }
     if let Err(refusal) = check_protections(paths, settings_file.as_deref()) {
-        text += &format!("\nthe node will not start yet, because {}", refusal.to_string().trim_end());
+        text += &format!("\nthe node will not start yet, because {refusal}");
     }
     if paths.is_multi_node {
         text += &format!("\n{CLUSTER_STEPS}");

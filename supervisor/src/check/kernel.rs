@@ -53,7 +53,7 @@ pub(super) fn check_kernel() -> Vec<Finding> {
             ),
         ),
         require(
-            crate::engine::sandbox::is_available(),
+            crate::sandbox::is_available(),
             "landlock",
             warning(
                 "kernel",

@@ -344,9 +344,7 @@ impl Engine {
             }
             // After a signal, the line on the console says this already.
             if actor.is_some() {
-                // A message that ends with a line break has lines to copy.
-                let separator = if refusal.message.ends_with('\n') { "\n" } else { "; " };
-                refusal.message += &format!("{separator}the old configuration stays in use");
+                refusal.message += "; the old configuration stays in use";
             }
         }
         if actor.is_some() {

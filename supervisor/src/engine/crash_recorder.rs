@@ -5,11 +5,11 @@ use wk_ctl::log_files::{self, LogPosition};
 use wk_proto::supervisor::v1 as pb;
 use wk_types::InstanceName;
 
-use super::sandbox;
 use crate::config::Config;
 use crate::observe::core_dump::CoreSettings;
 use crate::process_table::LastExit;
 use crate::process_table::cause::ProcessExit;
+use crate::sandbox;
 
 /// A process that has ended, with the facts that are lost when it is reaped.
 #[derive(Debug)]

@@ -19,12 +19,12 @@ use wk_ctl::marker::EnvMarker;
 use wk_types::{Daemon, InstanceName};
 
 use crate::config::Config;
-use crate::engine::sandbox;
 use crate::limits::LINK_BACKLOG;
 use crate::listeners::ListenerFds;
 use crate::os::cgroup::Cgroups;
 use crate::os::sys::{EXEC_STEP, LaunchError, Program};
 use crate::process_table::cause::FailureCause;
+use crate::sandbox;
 use crate::spec::DaemonSpec;
 use crate::store_links;
 

@@ -424,7 +424,7 @@ mod tests {
                       mv $0/b $1/b || echo kept; cat $0/b; ls -d $1; echo gone > /dev/null && echo null";
         let paths = [inside.path(), outside.path()].map(|p| p.to_str().unwrap());
         let (mut program, out) = program("/bin/sh", &["-c", script, paths[0], paths[1]]);
-        program.landlock_ruleset = crate::engine::sandbox::build_ruleset(
+        program.landlock_ruleset = crate::sandbox::build_ruleset(
             &[inside.path().join("sub"), inside.path().to_owned()],
             &["/dev/null".as_ref()],
         )

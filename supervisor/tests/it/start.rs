@@ -215,7 +215,7 @@ async fn bad_address_error_names_component_and_key() {
     let builder = NodeBuilder::new("cluster:\n  addr: \"invalid-address\"");
     let (code, text) = run_until_exit(&builder).await.unwrap();
     assert_eq!(code, 78, "{text}");
-    assert!(text.contains("cluster: cluster.addr = \"invalid-address\""), "{text}");
+    assert!(text.contains("cluster: cluster.addr is refused"), "{text}");
 }
 
 #[tokio::test]

@@ -221,7 +221,7 @@ fn kick_during_the_login_or_without_delay_is_reported_once(driver: Reactor) {
     harness.wait_until(|| harness.metrics.conns.get() == 0);
     assert!(harness.has_no_event(|e| matches!(e, Event::Send(_) | Event::Closed(..))));
     assert_eq!(harness.shared.client_count(), 0);
-    assert_eq!(harness.shared.pre_login_conns(), 0);
+    assert_eq!(harness.shared.pre_login_conns(), 2, "only the hub counts down after a CONNECT");
     harness.stop();
 }
 

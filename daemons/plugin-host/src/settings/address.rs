@@ -48,7 +48,8 @@ pub(super) fn mask_credentials(address: &str) -> String {
     }
     let added_scheme = if address.contains("://") { "" } else { "tcp://" };
     let url = SecretUrl::from(format!("{added_scheme}{}", address.trim())).to_string();
-    match url.strip_prefix(added_scheme).filter(|_| url.contains("://")) {
+    let origin = if url.contains("://") { url.strip_prefix(added_scheme) } else { None };
+    match origin {
         Some(origin) if origin.eq_ignore_ascii_case(address.trim().trim_end_matches('/')) => address.to_owned(),
         Some(origin) => format!("{origin}/{MASK}"),
         None if address.parse::<IpAddr>().is_ok() => address.to_owned(),

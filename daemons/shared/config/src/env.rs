@@ -11,7 +11,6 @@ const NON_CONFIG_VARS: &[&str] = &[
     // For the programs.
     "BIN_DIR",
     "CONFIG",
-    "CONFIG_FILE",
     "CONTAINER",
     "FAULT",
     "FAULT_",

@@ -94,13 +94,20 @@ impl KeyHints {
     /// variable that names a file for a key, if it has one.
     pub(crate) fn for_variable(&self, var: &str, file_var: impl Fn(&str) -> Option<String>) -> Option<String> {
         let name = variable_path(var);
+        // This variable names the file, and is no key.
+        if name.starts_with("conf") || damerau_levenshtein(&name, "config") <= 1 {
+            return Some("did you mean WK_CONFIG?".to_owned());
+        }
         let stem = name.rsplit_once('.').filter(|(_, last)| damerau_levenshtein(last, "file") <= 1);
         let mut keys = self.similar(&name, false);
         if keys.is_empty() {
             keys = self.similar(stem?.0, false);
         }
         let names_file = stem.is_some() || name.ends_with("file");
-        let variable = |key: &&str| file_var(key).filter(|_| names_file).unwrap_or_else(|| env_var_name(key));
+        let variable = |key: &&str| match file_var(key) {
+            Some(file_var) if names_file => file_var,
+            _ => env_var_name(key),
+        };
         let variables: Vec<String> = keys.iter().take(SUGGESTIONS_MAX).map(variable).collect();
         if variables.is_empty() { None } else { Some(format!("did you mean {}?", variables.join(" or "))) }
     }

@@ -120,6 +120,7 @@ pub fn load(inputs: &Inputs<'_>) -> Result<LoadedConfig, ConfigError> {
     let mut config = Config::default();
     config.walk(&mut loader);
     loader.report_unknown(&null_entries, inputs.strict);
+    loader.refuse_lost_values(&null_entries);
     let is_from_original = loader.entries.keys().any(|key| is_original_only(key));
     paths::resolve(&mut config, &inputs.env, &loader.sources, is_from_original, &mut loader.warnings);
     pool_ranges::resolve(&mut config.workers, &mut loader.sources, &mut loader.problems, &mut loader.warnings);
@@ -290,6 +291,19 @@ impl Loader {
         if let Some((source, other)) = previous.filter(|(_, other)| *other != value) {
             let shown = if target.secret_kind().is_some() { HIDDEN } else { &other };
             self.overridden.insert(key, format!("{source} says {shown}"));
+        }
+    }
+
+    /// Refuses a key without a value if the node would be open without it. YAML reads no value in `!abc`, `&abc` and
+    /// `#abc`, and a template leaves none for a missing variable.
+    fn refuse_lost_values(&mut self, null_entries: &[Entry]) {
+        for key in ["managerToken", "hooks.beforeSend.url"] {
+            if let Some(entry) = null_entries.iter().find(|entry| entry.key.eq_ignore_ascii_case(key))
+                && !self.sources.contains_key(&key.to_ascii_lowercase())
+            {
+                let source = Source::File(format!("{}:{}", self.file_name, entry.line));
+                self.problems.push(Problem::new(key, "a value in quotes, or \"\" for none", source));
+            }
         }
     }
 

@@ -7,6 +7,7 @@ use wk_types::limits::REACTOR_BUFFER_BYTES_MAX;
 
 use crate::env::Env;
 use crate::load::KeySources;
+use crate::problem::Source;
 use crate::schema::{Config, Mode};
 use crate::value::{ListenAddr, LogLevel};
 
@@ -44,7 +45,8 @@ pub(crate) fn resolve(
 /// of the original. If a file still has them, they count as not set.
 fn has_example_demo(config: &Config, sources: &KeySources) -> bool {
     let is_example_demo = config.demo.on && config.demo.addr == ListenAddr::any(5172);
-    is_example_demo && sources.contains_key("demo.on") && !sources.contains_key("demo.kill")
+    let is_in_file = |key: &str| matches!(sources.get(key), Some(Source::File(_)));
+    is_example_demo && is_in_file("demo.on") && is_in_file("demo.addr") && !sources.contains_key("demo.kill")
 }
 
 /// Sets the defaults that decide who reaches the node (docs/reference/configuration.md §3).
@@ -67,9 +69,6 @@ fn resolve_access(config: &mut Config, sources: &KeySources, warnings: &mut Vec<
     // The demo gives tokens to anonymous visitors.
     if config.mode == Mode::Release && (is_old_example || !sources.contains_key("demo.on")) {
         config.demo.on = false;
-    }
-    if !config.token_auth_on && !sources.contains_key("customerservice.visitorson") {
-        config.customer_service.visitors_on = true;
     }
     // UNTIL 0.9: with an empty list, a gateway of 0.7 trusts every proxy.
     if config.proxy_protocol.trusted.is_empty() {
@@ -343,6 +342,14 @@ mod tests {
         assert!(!demo("mode: release\n").0);
         assert!(!demo(&format!("mode: release\n{old}")).0);
         assert!(demo("mode: release\ndemo: {on: true}\n").0);
+    }
+
+    #[test]
+    fn variables_open_the_demo() {
+        let env = Env::from_pairs([("WK_MODE", "release"), ("WK_DEMO_ON", "true"), ("WK_DEMO_ADDR", "0.0.0.0:5172")]);
+        let demo = load(&Inputs { env, ..Inputs::default() }).unwrap().config.demo;
+        assert!(demo.on);
+        assert!(demo.addr.0.ip().is_unspecified());
     }
 
     #[test]

@@ -204,7 +204,8 @@ impl MissingKeys {
             self.data_dir.display(),
             names.join(", ")
         )?;
-        self.dropped.iter().try_for_each(|(name, value)| write!(f, "\n{}: {value}", key_of(name)))
+        self.dropped.iter().try_for_each(|(name, value)| write!(f, "\n{}: {value}", key_of(name)))?;
+        f.write_str("\nAn empty variable is not enough")
     }
 
     fn write_undecided(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -214,26 +215,24 @@ impl MissingKeys {
         write!(
             f,
             "the data in {} are from release 0.7 or older, which recorded no protections. Defaults have changed since: \
-             {}. Write your choice into the node's configuration file, or into {}. These lines keep the old \
-             behaviour, and the opposite values accept the new one:",
+             {}. To keep the old behaviour, write these lines into the node's configuration file:",
             self.data_dir.display(),
-            effects.join(", and "),
-            variables.join(" and ")
+            effects.join(", and ")
         )?;
-        self.undecided.iter().try_for_each(|row| write!(f, "\n{}: {}", key_of(row.protection), row.old_value))
+        self.undecided.iter().try_for_each(|row| write!(f, "\n{}: {}", key_of(row.protection), row.old_value))?;
+        write!(f, "\nThe opposite values accept the new defaults. Without a file, set {}", variables.join(" and "))
     }
 }
 
 impl fmt::Display for MissingKeys {
-    /// Ends with a line break, so that no text that follows becomes part of the last line.
+    /// A sentence follows the lines to write, so that a caller can append to the text.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !self.dropped.is_empty() {
             self.write_dropped(f)?;
-            writeln!(f)?;
         }
         if !self.undecided.is_empty() {
+            f.write_str(if self.dropped.is_empty() { "" } else { ".\nAlso, " })?;
             self.write_undecided(f)?;
-            writeln!(f)?;
         }
         Ok(())
     }

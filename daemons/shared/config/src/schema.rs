@@ -336,8 +336,7 @@ section! {
     CustomerService {
         /// A user whose uid ends with this suffix is a visitor.
         visitors_suffix: String = "___vstr".into(), "visitorsSuffix" => restart(GATEWAY | API | USER);
-        /// True: a visitor can log in without a token, until a token is set for that visitor. The default is true only
-        /// with `tokenAuthOn: false`, where nobody needs a token.
+        /// True: a visitor can log in without a token, until a token is set for that visitor.
         visitors_on: bool = false, "visitorsOn" => restart(CLUSTER | GATEWAY | API | USER);
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use wk_types::hash::{fnv1a64, mix};
 
 use crate::events::{DEFAULT_EVENTS, MSG_UPDATED};
+use crate::load::LoadedConfig;
 use crate::schema::{BeforeSend, Config};
 use crate::value::ITEM_TERMINATOR;
 
@@ -140,6 +141,20 @@ impl Config {
     }
 }
 
+impl LoadedConfig {
+    /// Returns an equivalent configuration, whose fingerprints equal those of release 0.7 for the same sources.
+    ///
+    /// UNTIL 0.9: without tokens, `customerService.visitorsOn` has no effect and need not be written, but 0.7 compares
+    /// its former default.
+    pub fn comparable_config(&self) -> Config {
+        let mut config = self.config.clone();
+        if !config.token_auth_on && !self.sources.contains_key("customerservice.visitorson") {
+            config.customer_service.visitors_on = true;
+        }
+        config
+    }
+}
+
 /// Returns 0 for the baseline, and else a hash from 1 to 255.
 fn fingerprint(text: &str, default: &str) -> u8 {
     if text == default { 0 } else { u8::try_from(mix(fnv1a64(text.as_bytes())) % 255 + 1).unwrap_or(u8::MAX) }
@@ -189,7 +204,8 @@ mod tests {
     use crate::{Inputs, load};
 
     fn fingerprints(text: &str) -> Vec<u8> {
-        load(&Inputs { file: Some(("wukongim.yaml", text)), ..Inputs::default() }).unwrap().config.fingerprints()
+        let loaded = load(&Inputs { file: Some(("wukongim.yaml", text)), ..Inputs::default() }).unwrap();
+        loaded.comparable_config().fingerprints()
     }
 
     #[test]

@@ -248,7 +248,8 @@ impl Launch {
         }
         loaded.config.resolve_node_id(&dir);
         create_private_dir(&dir)?;
-        let mut launch = Self::in_dir(InstanceName { daemon, slot: args.slot }, Arc::new(loaded.config), &dir)?;
+        let mut launch =
+            Self::in_dir(InstanceName { daemon, slot: args.slot }, Arc::new(loaded.comparable_config()), &dir)?;
         launch.is_systemd_native = true;
         launch.last_exit = LastExit::take(&dir, launch.instance);
         launch.warnings = loaded.warnings;

@@ -109,11 +109,12 @@ async fn tokens_kicks_and_presence() {
     let online = admin.online(OnlineRequest { uids: vec!["u1".into(), "u9".into()] }).await.unwrap().into_inner().conns;
     assert_eq!(
         online.iter().map(|conn| (conn.uid.as_str(), conn.device_flag, conn.device_level)).collect::<Vec<_>>(),
-        [("u1", 1, 1), ("u1", 1, 1)]
+        [("u1", 1, 1)],
+        "the kicked connection is offline at once"
     );
     // A new token kicks the connections of the user. A quit clears the token.
     admin.set_token(token("t2")).await.unwrap();
-    eventually(|| (gateway.state.lock().kicks.len() >= 3).then_some(())).await;
+    eventually(|| (gateway.state.lock().kicks.len() >= 2).then_some(())).await;
     admin.quit(QuitRequest { uid: "u1".into(), device_flag: -1 }).await.unwrap();
     assert_eq!(gateway.login_with_token(5, "u1", "new", "t2").await.err(), Some(Reason::AUTH_FAIL));
     // A banned user gets neither token nor connection.

@@ -2,7 +2,7 @@
 //! place again.
 //!
 //! A daemon keeps its log open, so it goes on writing to the old file. Its sandbox does not let it open another one
-//! (`engine/sandbox.rs`). Therefore the supervisor opens the new file and sends its descriptor to the daemon's `log`
+//! (`sandbox.rs`). Therefore the supervisor opens the new file and sends its descriptor to the daemon's `log`
 //! socket. The daemon then uses it as its standard output and error. Moved logs are detected with inotify or, if that
 //! is not available, by the regular check of log sizes.
 

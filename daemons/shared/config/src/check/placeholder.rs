@@ -22,6 +22,8 @@ const PREFIXES: [&str; 10] = [
     "yoursecret",
     "yourtoken",
 ];
+/// Texts that tools write in place of a missing value, in lower case.
+const MISSING_VALUES: [&str; 6] = ["\"\"", "''", "nil", "none", "null", "undefined"];
 /// Delimiters of shells and templates.
 const DELIMITERS: [(&str, &str); 4] = [("${", "}"), ("$(", ")"), ("{{", "}}"), ("<", ">")];
 /// Words in the names of plugin variables that hold secrets. Other variables may have any text, such as a prompt.
@@ -68,6 +70,7 @@ pub(super) fn check(config: &Config, refuse: &mut dyn FnMut(&str, &str)) {
 fn is_placeholder(text: &str) -> bool {
     let letters = text.to_ascii_lowercase().replace(['-', '_', ' '], "");
     PUBLISHED_EXAMPLES.contains(&text)
+        || MISSING_VALUES.contains(&letters.as_str())
         || PREFIXES.iter().any(|prefix| letters.starts_with(prefix))
         || DELIMITERS.iter().any(|(open, close)| text.starts_with(open) && text.ends_with(close))
         || text.ends_with('…')
@@ -75,10 +78,11 @@ fn is_placeholder(text: &str) -> bool {
         || has_variable(text)
 }
 
-/// True for `$NAME`, and for a text that contains `${NAME}`.
+/// True for `$NAME` and `%NAME%`, and for a text that contains `${NAME}`.
 fn has_variable(text: &str) -> bool {
     let embedded = text.split("${").skip(1).filter_map(|rest| Some(rest.split_once('}')?.0));
-    embedded.chain(text.strip_prefix('$')).any(is_variable_name)
+    let whole = text.strip_prefix('$').or_else(|| text.strip_prefix('%')?.strip_suffix('%'));
+    embedded.chain(whole).any(is_variable_name)
 }
 
 fn is_variable_name(name: &str) -> bool {
@@ -98,6 +102,14 @@ mod tests {
         let text = load(&Inputs { file, ..Inputs::default() }).unwrap_err().to_string();
         assert!(text.contains("WK_MANAGERTOKEN_FILE"), "{text}");
         assert!(!text.contains("MY_VALUE"), "{text}");
+    }
+
+    #[test]
+    fn missing_value_of_a_tool_is_no_secret() {
+        for value in ["\"\"", "null", "None", "%TOKEN%"] {
+            let env = crate::Env::from_pairs([("WK_MANAGERTOKEN", value)]);
+            assert!(load(&Inputs { env, ..Inputs::default() }).is_err(), "{value}");
+        }
     }
 
     #[test]

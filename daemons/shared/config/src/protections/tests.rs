@@ -15,7 +15,7 @@ fn loaded(text: &str, variables: &[(&str, &str)]) -> LoadedConfig {
 fn lines_to_write(record: &ProtectionRecord, text: &str, variables: &[(&str, &str)]) -> Vec<String> {
     let refusal = record.check(&loaded(text, variables).protection_settings(), Path::new("/data")).err();
     let text = refusal.map(|refusal| refusal.to_string()).unwrap_or_default();
-    text.lines().filter(|line| !line.starts_with("the data")).map(str::to_owned).collect()
+    text.lines().filter(|line| line.split(' ').count() == 2).map(str::to_owned).collect()
 }
 
 fn old_data(protections: &[&str]) -> ProtectionRecord {
@@ -38,8 +38,25 @@ fn only_a_written_value_drops_a_protection() {
     let record = ProtectionRecord::for_config(&loaded("managerToken: 9c1f0a7be2d3\nhttpsOnly: true", &[]).config);
     let both = ["managerToken: \"\"", "httpsOnly: false"];
     assert_eq!(lines_to_write(&record, "", &[("WK_MANAGERTOKEN", ""), ("WK_HTTPSONLY", " ")]), both);
-    assert_eq!(lines_to_write(&record, "managerToken:\nhttpsOnly: ~", &[]), both);
+    assert_eq!(lines_to_write(&record, "httpsOnly: ~", &[]), both);
     assert_eq!(lines_to_write(&record, "managerToken: ''\ntokenAuthOn: false", &[("WK_HTTPSONLY", "false")]), [""; 0]);
+}
+
+#[test]
+fn token_that_yaml_reads_as_no_value_is_refused_also_for_new_data() {
+    for text in ["managerToken:", "managerToken: #abc", "managerToken: &abc", "hooks: {beforeSend: {url: }}"] {
+        let refusal = load(&Inputs { file: Some(("w.yaml", text)), ..Inputs::default() }).unwrap_err().to_string();
+        assert!(refusal.contains("a value in quotes"), "{refusal}");
+    }
+    loaded("managerToken:", &[("WK_MANAGERTOKEN", "9c1f0a7be2d3")]);
+}
+
+#[test]
+fn misspelt_variable_for_the_file_is_refused() {
+    for name in ["WK_CONFG", "WK_CONFIG_FILE", "WK_CONFIGPATH"] {
+        let refusal = load(&Inputs { env: Env::from_pairs([(name, "w.yaml")]), ..Inputs::default() }).unwrap_err();
+        assert!(refusal.to_string().contains("did you mean WK_CONFIG?"), "{refusal}");
+    }
 }
 
 #[test]
@@ -107,9 +124,9 @@ fn daemon_applies_the_gate_for_a_supervisor_of_0_7() {
         let config = Config::from_json(&values.to_string()).unwrap();
         check_upgrade(&config, dir.path()).err().map(|err| err.to_string()).unwrap_or_default()
     };
-    assert!(refusal("", "false", "false").ends_with(":\ntokenAuthOn: false\n"));
+    assert!(refusal("", "false", "false").contains(":\ntokenAuthOn: false\nThe"));
     assert_eq!(refusal("tokenAuthOn: false", "false", "false"), "");
-    assert!(refusal("tokenAuthOn: true", "true", "false").ends_with(":\ncustomerService.visitorsOn: true\n"));
+    assert!(refusal("tokenAuthOn: true", "true", "false").contains(":\ncustomerService.visitorsOn: true\n"));
     assert!(refusal("tokenAuthOn: true\nstress: true", "true", "true").contains("stress"));
     ProtectionRecord::default().write(dir.path()).unwrap();
     assert_eq!(refusal("", "false", "false"), "");

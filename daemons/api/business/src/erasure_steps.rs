@@ -64,8 +64,9 @@ pub struct DeletedCounts {
 /// there were any connections.
 pub(crate) async fn disconnect(services: Services<'_>, uid: &str) -> Result<bool, NodeError> {
     ban_during_erasure(services.node, uid).await?;
-    services.node.sign_out(QuitRequest { uid: uid.to_owned(), device_flag: -1 }).await?;
+    // Ask before the sign-out, which ends sessions at once, although their messages may still be on the way.
     let online = services.node.online_conns(vec![uid.to_owned()]).await?;
+    services.node.sign_out(QuitRequest { uid: uid.to_owned(), device_flag: -1 }).await?;
     let user_conns = || online.iter().filter(|conn| conn.uid == uid);
     kick_all(services.admin, user_conns()).await?;
     Ok(user_conns().next().is_some())

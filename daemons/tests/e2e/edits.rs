@@ -58,12 +58,12 @@ async fn send(api: &Api, from: &str, channel: (&str, u8), content: &str) -> anyh
     Ok(api.post_ok("/message/send", &message).await?["data"]["message_id"].to_string())
 }
 
-/// A user with the upcoming version of the JS SDK.
-struct EditingUser(SdkUser);
+/// A user with the upcoming version of the JS SDK, and its token. With another token, the SDK would forget its chats.
+struct EditingUser(SdkUser, String);
 
 impl EditingUser {
     async fn login(api: &Api, ws: &str, uid: &str) -> anyhow::Result<Self> {
-        let mut user = Self(SdkUser::start(Sdk::JsNext, uid).await?);
+        let mut user = Self(SdkUser::start(Sdk::JsNext, uid).await?, token_for(uid, 1));
         user.0.send_command(json!({"cmd": "backend", "addr": api.base_url()})).await?;
         user.connect(ws, uid).await?;
         Ok(user)
@@ -71,7 +71,7 @@ impl EditingUser {
 
     /// Logs in, and waits until this connection has subscribed to notices of edits.
     async fn connect(&mut self, ws: &str, uid: &str) -> anyhow::Result<()> {
-        let status = self.0.login(ws, uid, &token_for(uid, 1), 1).await?;
+        let status = self.0.login(ws, uid, &self.1, 1).await?;
         ensure!(status["status"] == 1, "{uid}: {status}");
         self.0.wait_event("ready", |_| true).await.map(drop)
     }

@@ -69,9 +69,9 @@ async fn sdk_users_chat_across_certificate_renewal() -> anyhow::Result<()> {
 
     // Replace only the certificate, not its key. The old certificate stays in use, and the status shows the problem.
     replace_file(&chain_file, &new_pair.0)?;
-    let output = node.wkctl_ok(&["reload"]).await?;
-    assert!(output.contains("the certificate is read again"), "{output}");
-    assert!(output.contains("is refused, the previous one stays in use: the key in"), "{output}");
+    let refusal = node.wkctl(&["reload"]).await?;
+    assert_eq!(refusal.status.code(), Some(78), "{refusal:?}");
+    assert!(String::from_utf8(refusal.stderr)?.contains("key.pem does not match"));
     let status = node
         .wait_status("warned", |s| {
             ["gateway@0", "api@0"]
@@ -84,7 +84,8 @@ async fn sdk_users_chat_across_certificate_renewal() -> anyhow::Result<()> {
     Client::connect_tls(tls, &Login::new("dan"), &old_ca.pem()).await?;
 
     replace_file(&key_file, &new_pair.1)?;
-    node.wkctl_ok(&["reload"]).await?;
+    let output = node.wkctl_ok(&["reload"]).await?;
+    assert!(output.contains("the certificate is read again"), "{output}");
     node.wait_status("content", |s| s.instances.iter().all(|i| i.why.is_empty())).await?;
     Client::connect_tls(tls, &Login::new("eve"), &new_ca.pem()).await?;
     assert!(

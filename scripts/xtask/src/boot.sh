@@ -508,6 +508,11 @@ exits 64 '1 to 64 workers' wkctl scale worker.push=-1
 exits 64 '1 to 64 workers' wkctl scale worker.user=+1 worker.push=-1
 exits 0 'worker.user has 1 worker' wkctl scale worker.push=+0 worker.user=+0
 wkctl logs -n 3 cluster | grep -q . || fail "wkctl logs"
+# Each of the three workers warns of a key without effect.
+configure 'ginMode: release'
+wkctl restart worker.user worker.channel worker.push >/dev/null || fail "wkctl restart"
+configure ''
+journalctl --sync
 wkctl logs -n 3 --level warn >/tmp/said && [ "$(grep -cE 'Z +(WARN|ERROR) ' /tmp/said)" = 3 ] || fail "wkctl logs --level: $(cat /tmp/said)"
 wkctl logs -f -n 0 --level info api >/tmp/followed & follower=$!
 before=$(main_pid wk-api)

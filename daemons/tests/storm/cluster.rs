@@ -70,22 +70,24 @@ const FAULTS: [Fault; 24] = [
 /// cover the rest.
 const NODE_KILLS: [Fault; NODE_COUNT] = [Fault::KillNode(0), Fault::KillNode(1), Fault::KillNode(2)];
 const DAMAGES: [Fault; 3] = [Fault::DamageServingNode, Fault::DamageFollowerLog, Fault::DamageFollower];
+/// The first three are one of each kind, and run by default.
 const PARTIAL_FAULTS: [Fault; 5] = [
     Fault::CutServingLinks,
     Fault::StopServingDaemon("worker.channel"),
+    Fault::BlockServingTunnels,
     Fault::StopServingDaemon("api"),
     Fault::BlockFollowerTunnels,
-    Fault::BlockServingTunnels,
 ];
+/// The first four are one of each kind, and run by default.
 const DELAYS: [Fault; 9] = [
     Fault::SlowServingDisk,
-    Fault::SlowFollowerDisk,
-    Fault::DrainOnSlowNetwork,
     Fault::SlowServingLinks,
-    Fault::TooSlowNetwork,
-    Fault::FreezeFollowerGateway,
     Fault::FreezeFollowerWorker,
     Fault::StarveFollower,
+    Fault::SlowFollowerDisk,
+    Fault::DrainOnSlowNetwork,
+    Fault::TooSlowNetwork,
+    Fault::FreezeFollowerGateway,
     Fault::StarveAll,
 ];
 /// Time within which everything must work again while a partial fault lasts.

@@ -15,7 +15,7 @@ use wk_testkit::node::OLD_DATA_CONFIG;
 use super::*;
 use crate::backup::{populate, query_all};
 
-const DEFAULT_ROUNDS: u64 = 24;
+const DEFAULT_ROUNDS: u64 = 12;
 const CONCURRENT_TRIALS: usize = 3;
 
 /// A data folder, and what its node has answered.

@@ -264,8 +264,8 @@ codes! {
         lease_lost_often(count, ago, cause) =
             "lost its lease {count} times, which disconnected its clients. The last time was {ago} ago: {cause}",
             "租约已失效 {count} 次，客户端因此断开。最近一次在 {ago}前：{cause}";
-        replacement_off() = "keeps its replicas until you remove it. Set cluster.replaceAfter to have them replaced",
-            "副本会保留到该节点被移除为止。设置 cluster.replaceAfter 可自动替换";
+        replacement_off() = "keeps its replicas until you remove it. Set cluster.replaceAfter above 0 to have them replaced",
+            "副本会保留到该节点被移除为止。将 cluster.replaceAfter 设为大于 0 可自动替换";
         replacement_pending(seconds) = "keeps its replicas until it has been down for {seconds} s",
             "副本会保留到该节点下线满 {seconds} 秒为止";
         replacement_lacks_node() =

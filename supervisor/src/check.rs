@@ -132,7 +132,7 @@ fn run_in_node_env(config_source: &ConfigSource, env: &Env, unit_dirs: &[&Path])
         findings.extend(check_ranges_with_units(config));
     }
     if let Some((config, _)) = &loaded {
-        findings.extend(check_ranges_with_one_process(&config.settings));
+        findings.extend(check_ranges_with_one_process(config));
     }
     findings.push(check_processor());
     findings.extend(check_kernel());
@@ -145,20 +145,27 @@ fn run_in_node_env(config_source: &ConfigSource, env: &Env, unit_dirs: &[&Path])
 
 /// Only the supervisor scales pools by itself.
 fn check_ranges_with_units(config: &Config) -> Option<Finding> {
-    let pools: Vec<&str> = config.spec.pool_maxima.keys().map(|pool| pool.name()).collect();
-    if pools.is_empty() {
+    let pools = Pool::ALL.into_iter().filter(|pool| has_written_range(config, *pool));
+    let pools: Vec<&str> = pools.map(|pool| Daemon::Worker(pool).name()).collect();
+    if pools.is_empty() || config.settings.workers.one_process {
         return None;
     }
     let text = format!("with {TARGET_UNIT}, a pool with a range runs its minimum: {}", pools.join(", "));
     Some(warning("workers", text, format!("write numbers instead, or use {SUPERVISOR_UNIT}")))
 }
 
-fn check_ranges_with_one_process(settings: &wk_config::Config) -> Option<Finding> {
-    if !settings.workers.one_process || settings.workers.max(Pool::User).is_none() {
+fn check_ranges_with_one_process(config: &Config) -> Option<Finding> {
+    if !config.settings.workers.one_process || !has_written_range(config, Pool::User) {
         return None;
     }
     let text = "with workers.oneProcess, a pool with a range runs its minimum: worker.user";
     Some(warning("workers", text, "write a number instead, or turn workers.oneProcess off"))
+}
+
+/// The default range needs no warning, because nobody has asked for it.
+fn has_written_range(config: &Config, pool: Pool) -> bool {
+    let key = format!("workers.{}.max", pool.name());
+    config.settings.workers.max(pool).is_some() && !config.source_of(&key).is_empty()
 }
 
 fn check_graph(config: &Config) -> Finding {

@@ -73,8 +73,10 @@ pub struct Config {
     /// Earlier settings with which processes may still run, by daemon and fingerprint.
     pub earlier_settings: BTreeMap<(Daemon, u64), Arc<wk_config::Config>>,
     /// One-byte hashes of the settings that must be equal on all nodes of a cluster
-    /// ([`wk_config::Config::fingerprints`]).
+    /// ([`LoadedConfig::fingerprints`]).
     pub shared_settings_hash: Vec<u8>,
+    /// See [`ProtectionRecord::enforced_expire`].
+    enforced_expire: bool,
     pub data_dir: PathBuf,
     pub logs_dir: PathBuf,
     pub runtime_dir: PathBuf,
@@ -210,7 +212,9 @@ impl Config {
         is_usable: impl Fn(&Path) -> bool,
     ) -> Result<Self, LoadError> {
         let protection_settings = loaded_config.protection_settings();
-        let shared_settings_hash = loaded_config.comparable_config().fingerprints();
+        let shared_settings_hash = loaded_config.fingerprints();
+        let enforced_expire = loaded_config.enforced_expire();
+        let json = loaded_config.json_for_daemons(enforced_expire);
         let LoadedConfig { config, warnings, sources, overridden, .. } = loaded_config;
         let runtime_dir = wk_config::runtime_dir(&config, env, uid, is_usable)?;
         let programs = match env.get("WK_BIN_DIR") {
@@ -218,9 +222,8 @@ impl Config {
             Some(dir) => ProgramLocation::Dir(absolute(Path::new(dir)).into()),
             None => ProgramLocation::SiblingOf(invoked_path().map_err(LoadError::BinDir)?.into()),
         };
-        let json = config.to_json();
         Ok(Self {
-            hash: short_hash(&json),
+            hash: short_hash(&config.to_json()),
             fingerprints: fingerprints(&config),
             shared_settings_hash,
             data_dir: config.data_path(),
@@ -250,6 +253,7 @@ impl Config {
             pending_keys: Vec::new(),
             key_sources: sources,
             protection_settings,
+            enforced_expire,
             overridden,
             refusal_reason: None,
             access_policy: access_policy(&config.supervisor, uid)?,
@@ -360,8 +364,9 @@ impl Config {
     /// Records the protections of this validated configuration in the data folder. A failure is only a warning, because
     /// a node also runs on a full disk.
     pub(crate) fn record_protections(&self) -> Result<(), String> {
-        let written = ProtectionRecord::for_config(&self.settings).write(&self.data_dir);
-        written.map_err(|err| format!("the protections of the data were not recorded: {err}"))
+        let record =
+            ProtectionRecord { enforced_expire: self.enforced_expire, ..ProtectionRecord::for_config(&self.settings) };
+        record.write(&self.data_dir).map_err(|err| format!("the protections of the data were not recorded: {err}"))
     }
 
     /// Records why the file was refused, for the status.

@@ -1,7 +1,7 @@
 //! `wksupervisor init`: writes the first configuration of a node, or the files of a new cluster
 //! (`docs/start/install.md`).
 //!
-//! The files have secrets, addresses and the recommended keys. A refusal changes nothing, and no secret is printed.
+//! The files have secrets, addresses and limits. A refusal changes nothing, and no secret is printed.
 
 mod cluster_nodes;
 mod error;
@@ -58,8 +58,7 @@ pub fn run(options: &Options, program: &Path, env: &Env, unit_dirs: &[&Path]) ->
         Some(file) => read_prepared(file, installation.kind, data.as_deref())?,
         None => template::settings(&Secrets::generate()?) + &template::folders(installation.kind, data.as_deref()),
     };
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let text = template::adapt_pools(&template::adapt_listeners(text, installation.kind), cores);
+    let text = template::adapt_listeners(text, installation.kind);
     let loaded = installation.load(&text)?;
     ensure_unused(&loaded.config)?;
     files::write_all(&[(new_file, text)])?;

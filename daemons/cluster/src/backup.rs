@@ -244,6 +244,7 @@ impl Backups {
             id_time_max_ms: id_times.fold(local_id_time_ms, u64::max),
             base: Some(base).filter(|base| base.created_at_ms > 0),
             protections: self.extra_files.protections.clone(),
+            enforced_expire: shards.enforced_expire(),
             verified: damaged.is_empty(),
             unconfirmed,
             damaged,

@@ -53,6 +53,8 @@ pub struct Config {
     pub channel_cache_rows: usize,
     /// Limits for stored messages.
     pub retention: RetentionSettings,
+    /// See [`wk_config::ProtectionRecord::enforced_expire`].
+    pub enforced_expire: bool,
     /// Timers and threads of consensus.
     pub raft: RaftOptions,
     /// Connections to other nodes.
@@ -117,6 +119,7 @@ impl Config {
                 .min(WRITE_BUFFERS_BYTES),
             channel_cache_rows: file.cached_channels_max(),
             retention: RetentionSettings::from_config(&file.retention),
+            enforced_expire: false,
             raft,
             peers: PeerConfig::from_file(file),
             feature_raise_delay: FEATURE_RAISE_DELAY,

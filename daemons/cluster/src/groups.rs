@@ -5,5 +5,6 @@ mod conditions;
 pub mod ids;
 pub(crate) mod offline;
 pub mod shards;
+mod versions;
 
 pub use shards::Shards;

@@ -166,8 +166,6 @@ pub const EXPIRY_BUCKETS_IN_FLIGHT_MAX: usize = 256;
 pub const OVERDUE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
 /// Time for which the check of an event waits for that deletion. It is then refused, and its caller retries.
 pub const OVERDUE_EVENT_HOLD: Duration = Duration::from_secs(1);
-/// Size of the old messages that one read for the backfill of that index covers. Unit: bytes.
-pub const EXPIRY_BACKFILL_READ_BYTES: usize = 1 << 20;
 /// The time of expiry follows smaller jumps of the system clock. Unit: ms.
 pub const EXPIRY_CLOCK_TOLERANCE_MS: i64 = 60_000;
 /// Number of gaps of that clock that are remembered. The time in older ones counts as having passed.

@@ -48,12 +48,14 @@ pub async fn run(context: Context, config_file: Option<PathBuf>) -> Result<(), F
     let config = Config::from_file(context.config());
     let test_duration = |name, default| fault::duration(mode, &env, name).unwrap_or(default);
     let min_age = test_duration(fault::RETENTION_MIN_AGE_ENV, config.retention.min_age);
+    let record = wk_config::ProtectionRecord::read(&context.config().data_path());
     let mut config = Config {
         write_delay: fault::WriteDelay::from_env(mode, &env),
         log_buffer_bytes: fault::log_buffer_bytes(mode, &env),
         feature_raise_delay: test_duration(fault::FEATURE_RAISE_DELAY_ENV, config.feature_raise_delay),
         stable_after: test_duration(fault::STABLE_AFTER_ENV, config.stable_after),
         retention: RetentionSettings { min_age, ..config.retention },
+        enforced_expire: record.is_ok_and(|record| record.enforced_expire),
         ..config
     };
     config.backup_files.config_file = config_file.or_else(|| env.get(CONFIG_FILE_ENV).map(PathBuf::from));

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use wk_config::{Network, OnSendTimeout, ParseNetworkError, Reactor};
+use wk_config::{Network, ParseNetworkError, Reactor};
 use wk_link::TokenPolicy;
 use wk_os::clock::millis;
 use wk_types::visitors::Visitors;
@@ -66,7 +66,6 @@ pub struct Settings {
     pub input_total_bytes_max: u64,
     /// SENDs are refused during overload.
     pub sheds_load: bool,
-    pub on_send_timeout: OnSendTimeout,
     /// Maximum unsent output of one connection. Unit: bytes.
     pub output_bytes_max: usize,
     /// Maximum unsent output of all connections together. Unit: bytes.
@@ -121,7 +120,6 @@ impl Settings {
             output_bytes_max: limits.outbound_bytes.as_usize(),
             output_total_bytes_max: config.outbound_total_bytes() as u64,
             sheds_load: limits.shed_load,
-            on_send_timeout: config.gateway.on_send_timeout,
             conns_per_address_max: limits.connections_per_address,
             ..Self::default()
         })
@@ -162,7 +160,6 @@ impl Default for Settings {
             output_total_bytes_max: limits::OUTPUT_TOTAL_BYTES_MAX.get() as u64,
             input_total_bytes_max: limits::INPUT_TOTAL_BYTES_MAX.get() as u64,
             sheds_load: true,
-            on_send_timeout: OnSendTimeout::Wait,
             conns_per_address_max: 0,
             io_uring_retry_timeout_ms: 0,
         }

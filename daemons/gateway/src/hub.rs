@@ -6,7 +6,6 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use wk_config::OnSendTimeout;
 use wk_link::item::{self, Body, Encoder, Receipt};
 use wk_link::sender::PoisonedItem;
 use wk_link::{Attempt, Kind, RetainUntil, ShrinkTimer};
@@ -247,9 +246,9 @@ impl Hub {
     /// be stored, the connection is closed instead, and the client repeats the SEND with the same `client_msg_no`.
     pub fn expire(&mut self, now_ms: u64) {
         self.write_held_sendacks(now_ms);
-        while let Some((id, overdue)) = self.in_flight.expire(now_ms.saturating_sub(self.outcome_wait_ms())) {
+        while let Some((id, overdue)) = self.in_flight.expire(now_ms.saturating_sub(outcome_wait_ms())) {
             self.metrics.sends_expired.inc();
-            if self.settings.on_send_timeout == OnSendTimeout::Refuse || overdue.flags.no_persist() {
+            if overdue.flags.no_persist() {
                 trace::record_response(Step::Responded, id, Reason::SYSTEM_ERROR);
                 self.write_sendack(overdue, id, 0, Reason::SYSTEM_ERROR);
             } else {
@@ -266,16 +265,8 @@ impl Hub {
 
     /// Next time when [`Hub::expire`] has something to do.
     fn next_expiry_ms(&self) -> Option<u64> {
-        let expiry_ms = self.in_flight.next_due_ms()? + self.outcome_wait_ms();
+        let expiry_ms = self.in_flight.next_due_ms()? + outcome_wait_ms();
         Some(self.in_flight.next_release_ms().map_or(expiry_ms, |release_ms| release_ms.min(expiry_ms)))
-    }
-
-    /// Time for which a SEND may stay unanswered after its deadline.
-    fn outcome_wait_ms(&self) -> u64 {
-        match self.settings.on_send_timeout {
-            OnSendTimeout::Wait => millis(SEND_OUTCOME_DEADLINE.saturating_sub(SEND_DEADLINE)),
-            OnSendTimeout::Refuse => 0,
-        }
     }
 
     /// Ends a round of the hub. Moves the commands for the reactor into `commands`, which must be empty. Returns true
@@ -403,6 +394,11 @@ impl Hub {
 /// The push worker of a RECVACK, or the index of its bucket while that has no known owner.
 fn recvack_destination((owner, bucket, _): &(Option<ProcessAddr>, Bucket, Receipt)) -> Result<ProcessAddr, u16> {
     owner.ok_or(bucket.index())
+}
+
+/// Time for which a SEND may stay unanswered after its deadline.
+fn outcome_wait_ms() -> u64 {
+    millis(SEND_OUTCOME_DEADLINE.saturating_sub(SEND_DEADLINE))
 }
 
 #[cfg(test)]

@@ -33,9 +33,8 @@ connIdleTime: 3m                  # a connection without data for this long is c
 #   addr: 0.0.0.0:5400            # not set: no such port
 #   tls: true                     # with the certificate of tls; not set: a proxy in front of the port handles TLS
 #   deny: [/channel/readers]      # paths that clients cannot use
-#   idleTimeout: 10s              # idle connections are closed after this time; make it longer than the idle timeout of a proxy in front
+#   idleTimeout: 75s              # idle connections are closed after this time; make it longer than the idle timeout of a proxy in front
 #   editFor: 15m                  # users can edit their own messages for this time; not set: never
-#   keepOpenStreams: false        # true: phones also get growing messages in histories and conversations
 #   secret: ""                    # your backend signs tokens of users with it, also if addr is not set; give a list of two while you change it
 # external:                       # addresses that /route returns; not set: those of this machine
 #   ip: ""
@@ -74,12 +73,10 @@ trace:
 channel:
   subscriberCompressOfCount: 0    # a longer list of receivers is compressed in webhooks; 0: never
   streamTimeout: 10m              # the node ends a stream that has had no event for this long; 0: never
-  omitOpenStreams: false          # true: the backend API leaves growing messages out of histories, as phones need
   membersMayReact: false          # true: members may react where only an allow list may write
 conversation:
   on: true
   userMaxCount: 1000
-  exact: false                    # true is recommended for apps
 messageRetry:
   interval: 60s
   scanInterval: 30s
@@ -98,9 +95,8 @@ webhook:
   msgNotifyEventRetryMaxCount: 5
   # focusEvents: [msg.offline]    # default: msg.notify, msg.offline, user.onlinestatus; there is also msg.updated
   batch: false                    # true: httpAddr or grpcAddr gets msg.offline as an array
-  mutedUids: false                # true: its msg.offline names the receivers who have muted the chat
   concurrency: 100                # requests in flight to an endpoint, for each event
-  # offlineAfter: 10s             # also send msg.offline if a phone has not acknowledged a message for this long; 1s to 3m
+  # offlineAfter: 10s             # also send msg.offline if a phone has not acknowledged a message for this long; 0: never
   # endpoints:                    # further backends, each with a queue of its own
   #   - name: orders
   #     url: https://orders/im    # grpc://host:port for gRPC
@@ -108,7 +104,6 @@ webhook:
   #     channelTypes: [1, 2]      # default: all
   #     secret: whsec_...         # signs each request; give a list of two while you change it
   #     batch: false              # true: msg.offline is an array
-  #     mutedUids: false          # true: msg.offline has muted_uids and hidden_uids
   #     concurrency: 100          # default: as above
   #     keepFor: 7d               # how long messages wait for this backend
   # replayFor: 1h                 # how far back messages can be sent again
@@ -161,7 +156,7 @@ cluster:
   addr: tcp://0.0.0.0:11110
   # serverAddr: 10.0.0.1:11110    # how other nodes reach this one
   # zone: rack-1                  # replicas and voters are spread over the zones
-  # replaceAfter: 10m             # with `wkctl nodes copies 3`: other nodes get the replicas of a node that is down this long; not set: never
+  replaceAfter: 10m               # with `wkctl nodes copies 3`: other nodes get the replicas of a node that is down this long; 0: never
   # initNodes: [1001@10.0.0.1:11110, 1002@10.0.0.2:11110, 1003@10.0.0.3:11110]
   # seed: 1001@10.0.0.1:11110     # join an existing cluster
   # token: ""                     # needed by several nodes: the same on all, 16 characters or more: `openssl rand -hex 16` makes one; a list of two while it is changed
@@ -182,7 +177,6 @@ storage:
   scrubEvery: 7d                  # all stored data are read in the background, to find damaged files; 0: never
   scrubRate: 8MB                  # size that the scrub reads each second
 retention:                        # how much of the messages is kept; not set, or 0: all. The oldest are deleted first, see docs/operate/retention.md
-  enforceExpire: false            # true: a message is deleted when its field expire has passed
   # maxAge: 90d                   # older messages are deleted; m means minutes, so six months are 180d; at least 1h
   # maxCount: 10000               # number of messages that each channel keeps
   # maxBytes: 100MB               # disk space for the messages of each channel
@@ -201,7 +195,6 @@ gateway:
   subReactors: 0                  # 0: half of the cores, fewer with little memory
   reactor: auto                   # auto: io_uring, or epoll where that is not allowed (Docker); io_uring: no start without it; epoll
   pingAfter: 30s                  # silent WebSockets get a PING: nginx closes them after 60s. The PONG does not reset connIdleTime
-  onSendTimeout: wait             # for a SEND without an outcome after 5s. refuse: reason 15, although it may still be stored
   jsonRpcDialect: v2              # v3: payloads as objects, refusals as errors. A WebSocket URL can choose with ?dialect=v3
 proxyProtocol:
   mode: auto                      # auto, off, required
@@ -218,11 +211,10 @@ limits:
   connectionsPerAddress: 0        # 0: no limit
   connectionsPerUser: 0           # for each user and device flag; a further login closes the oldest. 0: no limit
   messagesPerSecond: 0            # for all connections of a user together; 0: no limit. Above it a SENDACK has reason 22; bursts of 5s are allowed
-workers:                          # processes of each pool, 1 to 64. auto: an eighth of the cores, between 1 and 4
-  user: 1
-  channel: 1
-  push: 1
-  # push:                         # instead of a number: a range, within which the pool follows the load
+workers:                          # processes of each pool; not set: they follow the load, up to half of the cores
+  # user: 1                       # a fixed size, 1 to 64. auto: an eighth of the cores, between 1 and 4
+  # channel: auto
+  # push:                         # a range, within which the pool follows the load
   #   min: 1
   #   max: 8
   oneProcess: false               # true: each user worker also does the work of the other two pools, which saves a little CPU

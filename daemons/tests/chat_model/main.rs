@@ -3,8 +3,8 @@
 //! A seed gives a list of `steps`. The `runner` applies each to real `nodes` and to the pure `model`, and compares
 //! them. Many seeds run at once on the same nodes, each with its own `names`. `shrink` shortens a failed run.
 //!
-//! The central property, with `conversation.exact`: a `device` that applies live messages and incremental syncs ends
-//! with the same list as a fresh device. That also holds if `conversation.userMaxCount` cuts the responses.
+//! The central property: a `device` that applies live messages and incremental syncs ends with the same list as a fresh
+//! device. That also holds if `conversation.userMaxCount` cuts the responses.
 //!
 //! Deliberately absent: channel types other than person and group, webhooks, and kills during a request.
 
@@ -25,49 +25,31 @@ use std::time::Instant;
 
 use futures_util::{StreamExt as _, stream};
 
-use crate::model::Mode;
 use crate::nodes::Nodes;
 use crate::settings::Settings;
 
-/// With `conversation.exact`, each seed that is a multiple of this runs on nodes that cut lists.
+/// Each seed that is a multiple of this runs on nodes that cut lists.
 const CUT_SEED_EVERY: usize = 4;
 /// `conversation.userMaxCount` of those nodes. A user has at most five chats.
 const CUT_CHATS_MAX: usize = 1;
 
-#[tokio::test]
-async fn default_mode() -> anyhow::Result<()> {
-    run_test(Mode::Default, "default_mode").await
-}
-
-#[tokio::test]
-async fn exact_mode() -> anyhow::Result<()> {
-    run_test(Mode::Exact, "exact_mode").await
-}
-
 /// Runs all seeds, those with cuts beside the others.
-async fn run_test(mode: Mode, test_name: &str) -> anyhow::Result<()> {
+#[tokio::test]
+async fn chats_match_the_model() -> anyhow::Result<()> {
     let settings = Settings::from_env()?;
-    let has_cuts = |seed: &usize| mode == Mode::Exact && seed.is_multiple_of(CUT_SEED_EVERY);
+    let has_cuts = |seed: &usize| seed.is_multiple_of(CUT_SEED_EVERY);
     let (cut_seeds, other_seeds): (Vec<_>, Vec<_>) = settings.seeds.clone().partition(has_cuts);
-    let (with_cuts, without_cuts) = tokio::join!(
-        run_seeds(&settings, &cut_seeds, mode, Some(CUT_CHATS_MAX), test_name),
-        run_seeds(&settings, &other_seeds, mode, None, test_name),
-    );
+    let (with_cuts, without_cuts) =
+        tokio::join!(run_seeds(&settings, &cut_seeds, Some(CUT_CHATS_MAX)), run_seeds(&settings, &other_seeds, None),);
     without_cuts.and(with_cuts)
 }
 
 #[expect(clippy::print_stderr, reason = "report of a test")]
-async fn run_seeds(
-    settings: &Settings,
-    seeds: &[usize],
-    mode: Mode,
-    chats_max: Option<usize>,
-    test_name: &str,
-) -> anyhow::Result<()> {
+async fn run_seeds(settings: &Settings, seeds: &[usize], chats_max: Option<usize>) -> anyhow::Result<()> {
     if seeds.is_empty() {
         return Ok(());
     }
-    let nodes = Nodes::start(settings.node_count, mode, chats_max).await?;
+    let nodes = Nodes::start(settings.node_count, chats_max).await?;
     let started = Instant::now();
     let has_failed = Cell::new(false);
     let run_seed = async |seed| {
@@ -81,9 +63,9 @@ async fn run_seeds(
     let results: Vec<_> = stream::iter(started_seeds).map(run_seed).buffer_unordered(settings.jobs).collect().await;
     if let Some((seed, failure)) = results.into_iter().flatten().min_by_key(|(_, failure)| failure.steps.len()) {
         let failure = shrink::shrink(&nodes, failure, settings.shrink_timeout).await;
-        let command = settings.repeat_command(test_name, seed, &failure.steps);
+        let command = settings.repeat_command(seed, &failure.steps);
         anyhow::bail!("seed {seed}: {failure}\nrepeat with: {command}");
     }
-    eprintln!("{test_name}: {} seeds in {:.0?}: {}", seeds.len(), started.elapsed(), nodes.report());
+    eprintln!("{} seeds in {:.0?}: {}", seeds.len(), started.elapsed(), nodes.report());
     Ok(())
 }

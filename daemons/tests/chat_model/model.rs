@@ -22,17 +22,8 @@ use crate::steps::{
     Badge, ConversationChange, Group, List, ListRoute, MemberRoute, Mention, MessageChange, Side, Target, USERS, User,
 };
 
-/// Value of `conversation.exact`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) enum Mode {
-    #[default]
-    Default,
-    Exact,
-}
-
 #[derive(Default)]
 pub(crate) struct Model {
-    mode: Mode,
     /// The key is [`Side::chat`].
     logs: BTreeMap<Side, Log>,
     /// In a group, exactly the members have a conversation.
@@ -72,9 +63,9 @@ pub(crate) struct Message {
 }
 
 impl Model {
-    pub(crate) fn new(mode: Mode) -> Self {
+    pub(crate) fn new() -> Self {
         let logs = USERS.into_iter().flat_map(User::sides).map(|side| (side.chat(), Log::default())).collect();
-        Self { mode, logs, ..Self::default() }
+        Self { logs, ..Self::default() }
     }
 
     pub(crate) fn log(&self, side: Side) -> &Log {
@@ -129,12 +120,8 @@ impl Model {
     fn add_member(&mut self, side: Side) {
         self.left_messages.remove(&side);
         let last_seq = self.log(side).last_seq;
-        let clears_unread = self.mode == Mode::Default && self.may_read(side);
         let joined = Conversation { read_seq: last_seq, joined_seq: last_seq, ..Conversation::default() };
-        let conversation = self.conversations.entry(side).or_insert(joined);
-        if clears_unread {
-            conversation.read_seq = last_seq;
-        }
+        self.conversations.entry(side).or_insert(joined);
     }
 
     pub(crate) fn change_list(&mut self, owner: Target, list: List, route: ListRoute, users: &[User]) {
@@ -205,7 +192,7 @@ impl Model {
     pub(crate) fn change_conversation(&mut self, side: Side, change: ConversationChange) {
         let before = self.conversation_or_new(side);
         let mut after = before;
-        after.apply(change, self.log(side), self.mode);
+        after.apply(change, self.log(side));
         let is_deletion = change == ConversationChange::Delete && self.log(side).last_seq > 0;
         let is_read = after.read_seq > before.read_seq && after.written_seq == before.written_seq;
         // Reading or deleting creates a missing personal chat, but marking it as unread does not.

@@ -14,19 +14,16 @@ use wk_testkit::reserved_port::ReservedPort;
 use wk_testkit::shards::wait_spread;
 use wk_testkit::tokens::STORED_TOKENS_ONLY;
 
-use crate::model::Mode;
 use crate::outage::Outage;
 
 const SHARD_COUNT: u64 = 4;
 /// The raft timeouts are so long that a busy machine does not lose its leader.
 const CONFIG: &str = "mode: test\nconnIdleTime: 1h\nclients: {addr: '127.0.0.1:0'}\n\
-                      retention: {enforceExpire: true}\n\
                       raft: {heartbeat: 500ms, electionMin: 2s, electionMax: 5s}\n";
 /// Words for failure, timeout and overload in responses with status 400.
 const TRANSIENT_ERRORS: [&str; 3] = ["失败", "超时", "繁忙"];
 
 pub(crate) struct Nodes {
-    pub(crate) mode: Mode,
     /// `conversation.userMaxCount`. `None`: the default, which no run reaches.
     pub(crate) chats_max: Option<usize>,
     endpoints: Vec<Endpoint>,
@@ -45,10 +42,9 @@ pub(crate) struct Endpoint {
 }
 
 impl Nodes {
-    pub(crate) async fn start(count: usize, mode: Mode, chats_max: Option<usize>) -> anyhow::Result<Self> {
+    pub(crate) async fn start(count: usize, chats_max: Option<usize>) -> anyhow::Result<Self> {
         let ids: Vec<_> = (1001..).take(count).collect();
-        let limit = chats_max.map(|count| format!(", userMaxCount: {count}")).unwrap_or_default();
-        let key = format!("conversation: {{exact: {}{limit}}}\n", mode == Mode::Exact);
+        let key = chats_max.map(|count| format!("conversation: {{userMaxCount: {count}}}\n")).unwrap_or_default();
         let token = if count > 1 { "  token: sixteen letters.\n" } else { "" };
         let mut seed = String::new();
         let mut endpoints = Vec::new();
@@ -73,7 +69,6 @@ impl Nodes {
             wait_spread(&endpoints[0].node, &ids, SHARD_COUNT).await?;
         }
         Ok(Self {
-            mode,
             chats_max,
             endpoints,
             kill_lock: RwLock::new(()),

@@ -78,7 +78,7 @@ impl<'a> Runner<'a> {
         let mut runner = Self {
             nodes,
             names: Names::unique(),
-            model: Model::new(nodes.mode),
+            model: Model::new(),
             number: 0,
             client_apis: BTreeMap::new(),
             devices: BTreeMap::new(),

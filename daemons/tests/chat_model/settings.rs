@@ -44,12 +44,12 @@ impl Settings {
         steps.filter(|(number, _)| self.only.as_ref().is_none_or(|only| only.contains(number))).collect()
     }
 
-    pub(crate) fn repeat_command(&self, test_name: &str, seed: usize, steps: &[NumberedStep]) -> String {
+    pub(crate) fn repeat_command(&self, seed: usize, steps: &[NumberedStep]) -> String {
         let Self { node_count, step_count, slow_every, .. } = self;
         let only = steps.iter().map(|(number, _)| number.to_string()).collect::<Vec<_>>().join(",");
         format!(
             "WK_MODEL_SEED={seed} WK_MODEL_SEEDS=1 WK_MODEL_STEPS={step_count} WK_MODEL_SLOW_EVERY={slow_every} \
-             WK_MODEL_NODES={node_count} WK_MODEL_ONLY={only} WK_BIN_DIR={} {} {test_name}",
+             WK_MODEL_NODES={node_count} WK_MODEL_ONLY={only} WK_BIN_DIR={} {}",
             wk_testkit::node::bin_dir().unwrap_or_default().display(),
             std::env::current_exe().unwrap_or_default().display(),
         )

@@ -118,7 +118,7 @@ pub(crate) async fn query_all(api: &Api) -> anyhow::Result<Vec<(String, Value)>>
             ("/message/sync", json!({"uid": uid, "limit": 100})),
         ];
         for (path, body) in requests {
-            responses.push((format!("{path} of {uid}"), api.post_ok(path, &body).await?));
+            responses.push((format!("{path} of {uid}"), api.post_for_comparison(path, &body).await?));
         }
         responses.push((format!("g1 as {uid}"), api.history(uid, "g1", 2).await?.into()));
     }

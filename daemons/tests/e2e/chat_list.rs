@@ -79,7 +79,7 @@ async fn newer_read_chats_do_not_hide_an_unread_one() -> anyhow::Result<()> {
         send(&api, "shop", (uid, 1)).await?;
     }
     wait_chats(&api, "shop", "d:0 c:0 b:0").await?;
-    assert_eq!(sync(&api, json!({"uid": "shop", "only_unread": 1})).await?, "d:0 c:0 question:1");
+    assert_eq!(sync(&api, json!({"uid": "shop", "only_unread": 1})).await?, "question:1");
     assert_eq!(sync(&api, json!({"uid": "shop", "version": 1, "page": 2, "page_size": 2})).await?, "question:1");
     assert_eq!(sync(&api, json!({"uid": "shop", "exclude_channel_types": [1]})).await?, "team:0");
     Ok(())
@@ -102,7 +102,7 @@ async fn count_and_order_ignore_ten_thousand_deleted_messages() -> anyhow::Resul
 
 #[tokio::test]
 async fn long_lists_are_replaced_without_touching_those_who_stay() -> anyhow::Result<()> {
-    let (_node, api) = start("conversation: {exact: true}").await?;
+    let (_node, api) = start("").await?;
     let uids: Vec<String> = (0..4_500).map(|number| format!("u{number}")).collect();
     post(&api, "/channel", TEAM, json!({"subscribers": uids})).await?;
     send(&api, "ann", TEAM).await?;
@@ -129,7 +129,7 @@ async fn reading_creates_a_chat_only_where_no_member_list_excludes_the_user() ->
 
 #[tokio::test]
 async fn visitor_and_late_agent_have_unread_counts() -> anyhow::Result<()> {
-    let (_node, api) = start("conversation: {exact: true}").await?;
+    let (_node, api) = start("").await?;
     let desk = ("vic", 10);
     send(&api, "vic", desk).await?;
     send(&api, "vic", desk).await?;
@@ -173,7 +173,7 @@ async fn tombstone_of_a_removed_member_expires() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn later_page_of_unread_chats_omits_one_that_was_answered() -> anyhow::Result<()> {
-    let (_node, api) = start("conversation: {exact: true}").await?;
+    let (_node, api) = start("").await?;
     for from in ["ann", "cat"] {
         send(&api, from, ("ben", 1)).await?;
     }

@@ -75,11 +75,11 @@ async fn channel_type_decides_who_gets_conversations() -> anyhow::Result<()> {
     let expected = [
         ("member", (vec![2, 3, 4, 5, 6, 7, 10, 12, 77], vec![2, 3, 4, 5, 6, 10, 12, 77])),
         ("visitor3", (vec![3], vec![3])),
-        ("visitor10", (vec![], vec![10])),
+        ("visitor10", (vec![10], vec![10])),
         ("visitor2", (vec![], vec![])),
         ("friend", (vec![1], vec![1])),
-        ("bot", (vec![], vec![11])),
-        ("backend", (vec![1], vec![1, 11])),
+        ("bot", (vec![11], vec![11])),
+        ("backend", (vec![1, 11], vec![1, 11])),
         ("listed", (vec![], vec![8])),
     ];
     wait_channel_types(&node, expected).await

@@ -170,13 +170,13 @@ async fn push_recipe_rings_only_for_what_deserves_attention() -> anyhow::Result<
     let page = "docs/build/push.md";
     let gateway = WebhookSink::start().await?;
     let port = ReservedPort::new()?;
-    let extra_yaml = code_block(page, "yaml", "mutedUids")?.replace("127.0.0.1:8081", &port.to_string());
+    let extra_yaml = code_block(page, "yaml", "focusEvents")?.replace("127.0.0.1:8081", &port.to_string());
     let node = Node::start(&NodeOptions { extra_yaml }).await?;
     let api = node.api().await?;
     let example = |language, needle| {
         anyhow::Ok(code_block(page, language, needle)?.replace("http://127.0.0.1:5001", api.base_url()))
     };
-    let script = example("python", "muted_uids")?.replace("8081), Hook", &format!("{}), Hook", port.addr().port()));
+    let script = example("python", "hidden_uids")?.replace("8081), Hook", &format!("{}), Hook", port.addr().port()));
     let script = script.replace("http://127.0.0.1:8088/api/push", &format!("{}?event=push", gateway.url()));
     let _backend = run_backend(&script, &port).await?;
 
@@ -332,8 +332,8 @@ fn nginx_example_closes_idle_connections_before_the_node() -> anyhow::Result<()>
         values.filter_map(|value| value.split_once('s')?.0.trim().parse().ok()).collect()
     };
     let nginx = seconds(&code_block(LOAD_BALANCER_PAGE, "nginx", "upstream")?, "keepalive_timeout");
-    let node = seconds(&read_repo_file("supervisor/src/init/wukongim.yaml")?, "idleTimeout:");
-    let (nginx, node) = nginx.iter().max().zip(node.first()).context("both timeouts are set")?;
+    let node = wk_config::Config::default().clients.idle_timeout.as_secs();
+    let nginx = nginx.into_iter().max().context("the timeout is set")?;
     ensure!(nginx < node, "nginx: {nginx} s, node: {node} s");
     Ok(())
 }

@@ -2,9 +2,8 @@
 //! with wrong clocks.
 
 mod notices;
+mod old_data;
 mod overdue;
-
-use std::path::Path;
 
 use anyhow::Context as _;
 use base64::Engine as _;
@@ -12,11 +11,9 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use wk_os::clock::unix_ms;
 use wk_testkit::http::Api;
-use wk_testkit::node::{Node, NodeOptions, OLD_DATA_CONFIG};
+use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::poll::Poller;
 use wk_testkit::webhook_sink::WebhookSink;
-
-pub(crate) const ENFORCE: &str = "retention: {enforceExpire: true}\n";
 
 fn message(group: &str, text: &str, expire_s: u32) -> Value {
     let payload = json!({"type": 1, "content": text, "mention": {"all": expire_s == 1}});
@@ -48,7 +45,7 @@ async fn expired_message_leaves_all_responses_and_waiting_events() -> anyhow::Re
     let sink = WebhookSink::start().await?;
     sink.set_status(503);
     let events = "[msg.notify, msg.offline, msg.updated]";
-    let extra_yaml = format!("{ENFORCE}webhook: {{httpAddr: '{}', focusEvents: {events}}}", sink.url());
+    let extra_yaml = format!("webhook: {{httpAddr: '{}', focusEvents: {events}}}", sink.url());
     let node = Node::start(&NodeOptions { extra_yaml }).await?;
     let api = node.api().await?;
     api.create_group("team", &["ann", "ben"]).await?;
@@ -91,7 +88,7 @@ async fn expired_message_leaves_all_responses_and_waiting_events() -> anyhow::Re
 
 #[tokio::test]
 async fn expiry_closes_an_open_stream() -> anyhow::Result<()> {
-    let node = Node::start(&NodeOptions { extra_yaml: ENFORCE.to_owned() }).await?;
+    let node = Node::start(&NodeOptions::default()).await?;
     let api = node.api().await?;
     let mut stream = message("team", "answer", 2);
     stream["is_stream"] = json!(1);
@@ -106,40 +103,4 @@ async fn expiry_closes_an_open_stream() -> anyhow::Result<()> {
     };
     Poller::DEFAULT.until_true("the refusal of events", is_closed).await?;
     wait_history(&api, "team", &[]).await
-}
-
-#[tokio::test]
-async fn key_also_applies_to_messages_from_before_it_and_to_a_backup() -> anyhow::Result<()> {
-    let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("../cluster/testdata/folder/v2-features-9");
-    let config = format!(
-        "{OLD_DATA_CONFIG}mode: test\ncluster: {{nodeId: 1001, addr: 'tcp://127.0.0.1:0', slotGroupCount: 2}}\n"
-    );
-    let mut node = Node::start_with_data(&data, &NodeOptions { extra_yaml: config.clone() }, &[]).await?;
-    let api = node.api().await?;
-    // At feature level 9, these get no index rows. Their size needs several reads.
-    for number in 0..8 {
-        let mut large = message("old", &format!("large {number}"), 1);
-        large["payload"] = json!(STANDARD.encode([b'x'; 300_000]));
-        api.post_ok("/message/send", &large).await?;
-    }
-    send(&api, "old", "lasting", 86_400).await?;
-    node.stop().await?;
-    node.set_env("WK_FAULT_RAISE_AFTER_MS", "100");
-    node.restart().await?;
-    let api = node.api().await?;
-    Poller::DEFAULT.retry(async || api.post_ok("/conversations/unread", &json!({"uids": ["ben"]})).await).await?;
-    send(&api, "new", "brief", 1).await?;
-    let expired_ms = unix_ms() + 2_000;
-    Poller::DEFAULT.until_true("the deadline", async || Ok(unix_ms() > expired_ms)).await?;
-    assert_eq!(api.history("ben", "old", 2).await?.len(), 9, "nothing expires by default");
-    assert_eq!(api.history("ben", "new", 2).await?.len(), 1, "nothing expires by default");
-
-    let dir = tempfile::tempdir()?;
-    let backup = dir.path().join("backup.tar");
-    node.wkctl_ok(&["backup", backup.to_str().context("a path")?]).await?;
-    node.stop().await?;
-    let restored = Node::start_restored(&[&backup], &NodeOptions { extra_yaml: format!("{config}{ENFORCE}") }).await?;
-    let api = restored.api().await?;
-    wait_history(&api, "old", &["lasting"]).await?;
-    wait_history(&api, "new", &[]).await
 }

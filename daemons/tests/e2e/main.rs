@@ -36,7 +36,6 @@ mod limits;
 mod locks;
 mod message_ids;
 mod mobile_sync;
-mod needed_keys;
 mod openapi;
 mod overload;
 mod pipeline_settings;

@@ -85,13 +85,6 @@ async fn first_login_waits_through_a_stall() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
-async fn key_restores_reason_15_for_an_unknown_outcome() -> anyhow::Result<()> {
-    let (node, mut ann, in_flight) = freeze_append("gateway: {onSendTimeout: refuse}").await?;
-    assert_eq!(ann.wait_ack(in_flight).await?.reason, Reason::SYSTEM_ERROR);
-    node.signal_all(Signal::SIGCONT)
-}
-
-#[tokio::test]
 async fn overloaded_api_refuses_with_retry_after_and_stores_nothing() -> anyhow::Result<()> {
     let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, files_max, files_max)?;

@@ -46,7 +46,7 @@ impl Drop for Quota {
 
 #[tokio::test]
 async fn pools_show_their_load_and_a_throttled_one_names_the_command() -> anyhow::Result<()> {
-    let node = Node::start(&NodeOptions::default()).await?;
+    let node = Node::start(&NodeOptions { extra_yaml: "workers: {user: 1}".into() }).await?;
     node.wait_status("measured pools", |status| status.pools.len() == 3).await?;
     let status: Value = serde_json::from_str(&node.wkctl_ok(&["status", "-o", "json"]).await?)?;
     assert_eq!(status["pools"][0]["daemon"], "worker.user");

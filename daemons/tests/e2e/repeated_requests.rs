@@ -68,7 +68,10 @@ impl Repeater {
             state.insert(path, serde_json::from_str(&text)?);
         }
         for uid in ["ann", "ben"] {
-            state.insert(uid, self.api.post_ok("/conversation/sync", &json!({"uid": uid, "msg_count": 20})).await?);
+            state.insert(
+                uid,
+                self.api.post_for_comparison("/conversation/sync", &json!({"uid": uid, "msg_count": 20})).await?,
+            );
         }
         state.values_mut().for_each(remove_volatile_fields);
         Ok(state)

@@ -106,10 +106,9 @@ async fn late_plugin_reads_commands_apart_from_the_chat() -> anyhow::Result<()> 
 }
 
 #[tokio::test]
-async fn chats_with_system_accounts_are_listed_and_searched() -> anyhow::Result<()> {
+async fn chats_without_an_entry_in_an_allow_list_are_listed_and_searched() -> anyhow::Result<()> {
     let node = Node::start(&NodeOptions { extra_yaml: "whitelistOffOfPerson: false".into() }).await?;
     let api = node.api().await?;
-    send(&node, ("news", "ben"), "before it is a system account", 0).await?;
     api.post_ok("/user/systemuids_add", &json!({"uids": ["news", "fileHelper"]})).await?;
     for pair in [("news", "ben"), ("ben", "fileHelper"), ("", "ben"), ("stranger", "ben")] {
         send(&node, pair, "hello", 0).await?;
@@ -117,7 +116,7 @@ async fn chats_with_system_accounts_are_listed_and_searched() -> anyhow::Result<
     let list = api.post_ok("/conversation/sync", &json!({"uid": "ben", "msg_count": 1})).await?;
     let mut ids: Vec<_> = list.as_array().into_iter().flatten().filter_map(|row| row["channel_id"].as_str()).collect();
     ids.sort_unstable();
-    ensure!(ids == ["fileHelper", "news"], "{list}");
+    ensure!(ids == ["fileHelper", "news", "stranger"], "{list}");
     ensure!(search(&node).await?["total"] == 3);
     Ok(())
 }

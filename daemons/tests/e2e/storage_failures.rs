@@ -149,8 +149,9 @@ impl Route {
         let (status, body) = Poller::DEFAULT.until("a request within the rate limit", send).await?;
         // A batch reports its failures with 200.
         let is_failure = status >= 500 || body.contains("fail_uids") && body.contains("damaged");
-        // Ages such as `3s` differ between two requests.
-        let stable_parts = body.split_inclusive(',').filter(|part| !part.contains("time_format"));
+        // Ages such as `3s` differ between two requests. So does the version of a sync, which is its time.
+        let time_field = if self.name.contains("/conversation/sync") { r#""version":1"# } else { "time_format" };
+        let stable_parts = body.split_inclusive(',').filter(|part| !part.contains(time_field));
         Ok((!is_failure).then(|| (status, stable_parts.collect())))
     }
 }

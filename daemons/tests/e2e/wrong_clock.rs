@@ -14,7 +14,7 @@ use wk_types::Reason;
 
 use crate::client_api::fixture::signed_token;
 use crate::cluster::{start_three_nodes_with_env, wait_serving_node};
-use crate::expiry::{ENFORCE, send, wait_history};
+use crate::expiry::{send, wait_history};
 use crate::locks::retry;
 use crate::roll_worker::BINARIES;
 
@@ -149,7 +149,7 @@ async fn sign_out_on_one_node_with_a_wrong_clock_locks_nobody_out() -> anyhow::R
 #[tokio::test]
 async fn clock_that_is_ahead_deletes_no_message() -> anyhow::Result<()> {
     let clock = FakeClock::new()?;
-    let extra_yaml = ENFORCE.to_owned();
+    let extra_yaml = String::new();
     let mut node = Node::start_with_env(&NodeOptions { extra_yaml }, &clock.env()?).await?;
     send(&node.api().await?, "team", "lasting", 3_600).await?;
     // The expiry of a newer message shows that the node has checked the older one.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
-use wk_testkit::http::Api;
+use wk_testkit::http::{Api, without_versions};
 use wk_testkit::load::plan::Rng;
 use wk_testkit::load::recorder::{Phase, Recorder};
 use wk_testkit::model::{ConversationModel, ConversationView};
@@ -280,7 +280,8 @@ impl ModelWorkload {
                 _ => break,
             }
         }
-        ensure!(all == json!(paged), "{uid}: pages {} are not the list {all}", json!(paged));
+        let [all, paged] = [all, paged.into()].map(without_versions);
+        ensure!(all == paged, "{uid}: pages {paged} are not the list {all}");
         Ok(())
     }
 

@@ -8,7 +8,6 @@ use wk_types::visitors::Visitors;
 
 use crate::channel;
 use crate::channel::hooks::BeforeSendConfig;
-use crate::conversations::rules::ConversationMode;
 use crate::limits::HOOK_GRACE_MS;
 use crate::push::retry::RetryPolicy;
 use crate::user::login;
@@ -33,7 +32,7 @@ pub fn channel_rules(config: &Config) -> channel::handler::Rules {
     let runtime = &config.channel_runtime;
     channel::handler::Rules {
         person_allowlist_disabled: config.whitelist_off_of_person,
-        conversation_mode: conversation_mode(config),
+        conversations_on: config.conversation.on,
         before_send: before_send_hook(&config.hooks.before_send),
         datasource_enabled: !config.datasource.pull.is_empty(),
         plugins_required: !config.plugin.required.is_empty(),
@@ -45,14 +44,6 @@ pub fn channel_rules(config: &Config) -> channel::handler::Rules {
         channels_max: config.cached_channels_max(),
         batch_messages_max: usize::try_from(runtime.batch_messages).unwrap_or(usize::MAX),
         batch_bytes_max: usize::try_from(runtime.batch_bytes.0).unwrap_or(usize::MAX),
-    }
-}
-
-pub fn conversation_mode(config: &Config) -> ConversationMode {
-    match (config.conversation.on, config.conversation.exact) {
-        (false, _) => ConversationMode::Off,
-        (true, false) => ConversationMode::Compatible,
-        (true, true) => ConversationMode::Exact,
     }
 }
 
@@ -72,7 +63,7 @@ pub fn retry_policy(config: &Config) -> RetryPolicy {
         interval_ms: millis(config.message_retry.interval),
         scan_interval_ms: millis(config.message_retry.scan_interval),
         resends_max: config.message_retry.max_count,
-        suspend_after_ms: config.webhook.offline_after.filter(|time| !time.is_zero()).map(millis),
+        suspend_after_ms: config.webhook.offline_delay().map(millis),
     }
 }
 
@@ -97,10 +88,7 @@ mod tests {
         let config = Config::default();
         assert!(channel_rules(&config).person_allowlist_disabled);
         let policy = retry_policy(&config);
-        assert_eq!(
-            (policy.interval_ms, policy.scan_interval_ms, policy.resends_max, policy.suspend_after_ms),
-            (60_000, 30_000, 5, None)
-        );
+        assert_eq!((policy.interval_ms, policy.scan_interval_ms, policy.resends_max), (60_000, 30_000, 5));
     }
 
     #[test]

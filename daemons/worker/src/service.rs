@@ -291,7 +291,7 @@ impl WorkerContext {
             self.cluster.clone(),
             self.table.clone(),
             change_tracker,
-            crate::config::conversation_mode(&self.config),
+            self.config.conversation.on,
             self.bug,
         );
         self.spawn_until_stop(pending_updates.clone().run());

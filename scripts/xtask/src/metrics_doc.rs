@@ -35,7 +35,6 @@ const SECTIONS: &[(&str, &[&str])] = &[
             "daemons/shared/telemetry/src/process.rs",
             "daemons/shared/telemetry/src/damaged.rs",
             "daemons/shared/telemetry/src/invariant.rs",
-            "daemons/shared/telemetry/src/needed_key.rs",
         ],
     ),
 ];

@@ -220,14 +220,19 @@ impl RestoreOptions {
 /// Record for the restored data: the protections that the backed-up cluster daemon was using, and those that only its
 /// configuration file had.
 fn protection_record(manifest: &Manifest, staged_restore: &StagedRestore) -> ProtectionRecord {
-    let loaded_file =
-        wk_config::load_file(Some(&staged_restore.staging_path(CONFIG_ENTRY)), true, &wk_config::Inputs::default());
+    let file = staged_restore.staging_path(CONFIG_ENTRY);
+    let ignored_keys: Vec<String> = wk_config::removed_keys().map(str::to_owned).collect();
+    let inputs = wk_config::Inputs { ignored_keys: &ignored_keys, ..wk_config::Inputs::default() };
+    let loaded_file = wk_config::load_file(Some(&file), true, &inputs);
     // The release of the backup may have had other defaults.
     let defaults = wk_config::Config::default().protections();
     let configured = loaded_file.map(|loaded| loaded.config.protections()).unwrap_or_default();
     let configured = configured.into_iter().filter(|name| !defaults.contains(name));
     let all: BTreeSet<String> = manifest.protections.iter().cloned().chain(configured).collect();
-    ProtectionRecord::for_backup(&manifest.version, all.into_iter().collect())
+    let record = ProtectionRecord::for_backup(&manifest.version, all.into_iter().collect());
+    let enforced_expire =
+        if record.awaits_gate { wk_config::file_enforces_expire(&file) } else { manifest.enforced_expire };
+    ProtectionRecord { enforced_expire, ..record }
 }
 
 fn restore(

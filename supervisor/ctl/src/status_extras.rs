@@ -1,11 +1,11 @@
-//! Additional information for `wkctl status` that is not in the snapshot: state of the cluster, its problems and notes,
+//! Additional information for `wkctl status` that is not in the snapshot: state of the cluster, its problems,
 //! time of the last backup, and conflicts between systemd units.
 
 use std::time::Duration;
 
 use serde_json::{Map, Value, json};
 use wk_proto::api::v1::problems_client::ProblemsClient;
-use wk_proto::api::v1::{KeyNote, ListProblemsReply, ListProblemsRequest, Problem};
+use wk_proto::api::v1::{ListProblemsReply, ListProblemsRequest, Problem};
 use wk_proto::cluster::v1::admin_client::AdminClient;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_proto::cluster::v1::{NodesReply, NodesRequest, StatusRequest};
@@ -69,7 +69,6 @@ impl StatusExtras {
         }
         if let Some(Ok(reply)) = &self.problems {
             value.insert("problems".into(), reply.problems.iter().map(problem_json).collect());
-            value.insert("notes".into(), reply.notes.iter().map(note_json).collect());
         }
         if let Some(error) = self.problems_error() {
             value.insert("problems_error".into(), error.into());
@@ -112,11 +111,6 @@ impl StatusExtras {
         if let Some(error) = error {
             push_line(&format!("Problems may be missing here: {error}."), false);
         }
-        if let Some(Ok(reply)) = &self.problems {
-            for note in &reply.notes {
-                push_line(&format!("note: {}\n    {}", note.title, note.text), true);
-            }
-        }
         if let Some((text, is_healthy)) = self.backup.map(|last_backup| last_backup.status_line(now_ms)) {
             push_line(&text, is_healthy);
         }
@@ -153,10 +147,6 @@ fn to_last_backup(reply: &wk_proto::cluster::v1::StatusReply) -> LastBackup {
 
 fn problem_json(Problem { key, node, critical, title, text }: &Problem) -> Value {
     json!({ "key": key, "node": node, "critical": critical, "title": title, "text": text })
-}
-
-fn note_json(KeyNote { key, title, text }: &KeyNote) -> Value {
-    json!({ "key": key, "title": title, "text": text })
 }
 
 /// Asks the api of the serving node, which also shows the manager.
@@ -200,24 +190,13 @@ mod tests {
     fn all_is_well_only_with_a_complete_and_empty_list() {
         let render = |problems, incomplete| {
             let cluster = Some(NodesReply { summary: "All is well.".into(), ..NodesReply::default() });
-            let problems = Some(Ok(ListProblemsReply { problems, incomplete, notes: Vec::new() }));
+            let problems = Some(Ok(ListProblemsReply { problems, incomplete }));
             StatusExtras { cluster, problems, ..StatusExtras::default() }.render(Paint { enabled: false }, 0)
         };
         assert_eq!(render(Vec::new(), false), "\n  All is well.");
         assert!(render(Vec::new(), true).starts_with("\n  Messages are stored.\n  Problems may be missing"));
         let plugin = Problem { title: "Plugin a is failing".into(), text: "no key".into(), ..Problem::default() };
         assert_eq!(render(vec![plugin], false), "\n  Messages are stored.\n  warning: Plugin a is failing\n    no key");
-    }
-
-    #[test]
-    fn all_is_well_beside_a_note() {
-        let note = KeyNote { key: "a.b".into(), title: "No effect".into(), text: "Set a.b.".into() };
-        let extras = StatusExtras {
-            cluster: Some(NodesReply { summary: "All is well.".into(), ..NodesReply::default() }),
-            problems: Some(Ok(ListProblemsReply { notes: vec![note], ..ListProblemsReply::default() })),
-            ..StatusExtras::default()
-        };
-        assert_eq!(extras.render(Paint { enabled: false }, 0), "\n  All is well.\n  note: No effect\n    Set a.b.");
     }
 
     #[test]

@@ -47,7 +47,7 @@ struct Cli {
 enum Command {
     /// Writes a safe first configuration, and prints the next commands
     ///
-    /// The file has new secrets and the recommended keys, and others cannot read it. Refuses a node that
+    /// The file has new secrets, addresses and limits, and others cannot read it. Refuses a node that
     /// runs or has data, and replaces only an empty file or the unchanged one of the package.
     Init(init::Options),
     /// Starts the node and stays in the foreground

@@ -213,7 +213,7 @@ fn foreign_runtime_dir_and_missing_protection_are_errors() {
     assert!(found.level == Level::Error, "{found:?}");
     assert!(found.advice.contains("supervisor.runtimeDir"), "{found:?}");
 
-    let record = ProtectionRecord { protections: vec!["httpsOnly: true".into()], awaits_gate: false };
+    let record = ProtectionRecord { protections: vec!["httpsOnly: true".into()], ..ProtectionRecord::default() };
     record.write(&dir.path().join("data")).unwrap();
     let config_source = ConfigSource { file: Some(file.clone()), runtime: Some(base), ..ConfigSource::default() };
     let data_finding = |extra: &str| {

@@ -34,7 +34,8 @@ impl Config {
             ..LoadedConfig::default()
         };
         let config = Self::build(&self.source, &self.env, values, rustix::process::geteuid().as_raw(), is_usable_base)?;
-        Ok(Self { protection_settings: self.protection_settings, refusal_reason: self.refusal_reason, ..config })
+        let Self { protection_settings, refusal_reason, shared_settings_hash, .. } = self;
+        Ok(Self { protection_settings, refusal_reason, shared_settings_hash, json: json.to_owned(), ..config })
     }
 
     /// Builds the configuration that was in use before the file was refused.
@@ -46,6 +47,7 @@ impl Config {
         let uid = rustix::process::geteuid().as_raw();
         let mut fallback =
             Self::build(source, env, LoadedConfig { config, ..LoadedConfig::default() }, uid, is_usable_base)?;
+        json.clone_into(&mut fallback.json);
         fallback.record_refusal(&error_chain(error));
         Ok(fallback)
     }

@@ -7,7 +7,8 @@ use wk_config::ConfigError;
 use wk_types::Exit;
 
 /// Advice for a node that is already in use.
-const ADD_KEYS: &str = "To keep this node, add the recommended keys of docs/operate/production.md to its configuration";
+const ADD_KEYS: &str =
+    "To keep this node, add secrets and addresses to its configuration, as in docs/operate/production.md";
 
 #[derive(Debug, thiserror::Error)]
 pub enum InitError {

@@ -1,24 +1,21 @@
 //! Text of the files, and their secrets.
 
-use wk_config::{PeerNode, PoolSize};
+use wk_config::PeerNode;
 
 use super::InitError;
 use super::cluster_nodes::ClusterNodes;
 use super::installation::Kind;
-use crate::limits::SLOTS_MAX;
 
 /// The file that the package installs.
 pub(super) const PACKAGE_FILE: &str = include_str!("../../../systemd/debian/wukongim.yaml");
 /// First words of every file that `init` writes.
 pub(super) const SIGNATURE: &str = "# Written by `wksupervisor init`.";
 
-/// Recommended keys, with placeholders in braces. `docs/operate/production.md` has a row for each key.
+/// Secrets, addresses and limits, with placeholders in braces.
 const SETTINGS: &str = include_str!("wukongim.yaml");
 /// Beginnings of the lines of [`SETTINGS`] whose listeners only this machine reaches.
 const LOCAL_LISTENERS: [&str; 3] =
     ["\nhttpAddr: 127.0.0.1:5001 ", "\n  addr: 127.0.0.1:5300 ", "\n  addr: 127.0.0.1:5400 "];
-/// Lines of [`SETTINGS`] that stand for the ranges of the pools, until the machine is known.
-const POOL_SIZES: &str = "\n  user: auto\n  channel: auto\n  push: auto\n";
 /// The keys of [`PACKAGE_FILE`] that [`SETTINGS`] lacks.
 const PACKAGE_KEYS: &str = "
 rootDir: /var/lib/wukongim
@@ -61,14 +58,6 @@ pub(super) fn adapt_listeners(mut text: String, kind: Kind) -> String {
     text
 }
 
-/// Gives each pool a range from `auto` up to half of the cores. Sizes that somebody has edited stay.
-pub(super) fn adapt_pools(text: &str, cores: usize) -> String {
-    let PoolSize(min) = PoolSize::for_cores(cores);
-    // A roll with `--surge` needs further slots.
-    let max = (cores / 2).clamp(2, usize::from(SLOTS_MAX / 2));
-    text.replace(POOL_SIZES, &POOL_SIZES.replace("auto", &format!("{{min: {min}, max: {max}}}")))
-}
-
 /// The section `cluster` of one node.
 pub(super) fn cluster(secrets: &Secrets, nodes: &ClusterNodes, own: &PeerNode) -> String {
     // The address that the others use may be a name, or belong to a router, so the node listens on all addresses.
@@ -81,7 +70,6 @@ cluster:                          # keep all settings equal on all nodes, except
   addr: tcp://0.0.0.0:{port}       # only the other nodes should reach this port
   initNodes: [{entries}]
   token: {token}
-  replaceAfter: 10m               # other nodes get the replicas of a node that is down for this time
 ",
         id = own.id,
         port = own.addr.port,

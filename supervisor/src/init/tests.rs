@@ -315,61 +315,14 @@ fn git_ignores_the_files_in_a_checkout() {
     assert_eq!(String::from_utf8_lossy(&output.stdout), ".gitignore\n", "{output:?}");
 }
 
-/// A key in the table of the recommended keys.
-struct Row<'a> {
-    key: &'a str,
-    /// `None`: a random secret.
-    value: Option<&'a str>,
-    is_comment: bool,
-}
-
-fn recommended_keys(page: &str) -> Vec<Row<'_>> {
-    let section = page.split_once("\n## Recommended keys\n").unwrap().1.split("\n#").next().unwrap();
-    let mut rows = Vec::new();
-    for line in section.lines().filter(|line| line.starts_with("| `")) {
-        let cells: Vec<&str> = line.split('|').map(str::trim).collect();
-        let value = cells[2].strip_prefix('`').and_then(|rest| rest.split('`').next());
-        for key in cells[1].split('`').skip(1).step_by(2) {
-            rows.push(Row { key, value, is_comment: cells[2].contains("comment") });
-        }
-    }
-    rows
-}
-
 #[test]
-fn pools_get_ranges_for_the_machine() {
-    let settings = template::settings(&Secrets::generate().unwrap());
-    for (cores, range) in [(1, (1, 2)), (8, (1, 4)), (32, (4, 16)), (256, (4, 32))] {
-        let workers = load(&template::adapt_pools(&settings, cores)).config.workers;
-        assert_eq!((workers.push.0, workers.push_max), range);
-    }
-    let machine = Machine::container();
-    machine.init(Options::default()).unwrap();
-    assert!(load(&machine.read("wukongim/wk.yaml")).config.workers.user_max > 1);
-}
-
-#[test]
-fn table_of_recommended_keys_matches_the_file() {
-    let page = read_from_checkout("docs/operate/production.md");
+fn file_has_only_secrets_addresses_and_limits() {
     let machine = Machine::bare();
     machine.init_nodes(3).unwrap();
-    let text = machine.read("wukongim-1001.yaml");
-    let mut uncommented = String::new();
-    for line in text.lines() {
-        uncommented += if line.ends_with('}') { line.trim_start_matches("# ") } else { line };
-        uncommented += "\n";
-    }
-    let written = load(&text);
-    let complete = load(&uncommented);
-    let mut listed: BTreeSet<String> =
-        ["addr", "wsaddr", "cluster.nodeid", "cluster.addr", "cluster.initnodes"].map(str::to_owned).into();
-    for Row { key, value, is_comment } in recommended_keys(&page) {
-        listed.insert(key.to_ascii_lowercase());
-        assert_eq!(written.sources.contains_key(&key.to_ascii_lowercase()), !is_comment, "{key}");
-        let Some(value) = value else { continue };
-        let flags = [(key, value.to_owned(), "the table")];
-        let inputs = Inputs { file: Some(("w.yaml", &uncommented)), flags: &flags, ..Inputs::default() };
-        assert!(wk_config::load(&inputs).unwrap().config == complete.config, "{key} is not {value}");
-    }
-    assert_eq!(listed, complete.sources.into_keys().collect());
+    let keys: Vec<String> = load(&machine.read("wukongim-1001.yaml")).sources.into_keys().collect();
+    let others = keys.iter().filter(|key| !["addr", "token", "secret"].iter().any(|end| key.ends_with(end)));
+    assert_eq!(
+        Vec::from_iter(others),
+        ["cluster.initnodes", "cluster.nodeid", "limits.connectionsperuser", "limits.messagespersecond", "mode"]
+    );
 }

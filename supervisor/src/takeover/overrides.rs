@@ -1,5 +1,5 @@
 //! Stores pool sizes that a command has set. Such an override survives a restart of the supervisor. It ends when it
-//! equals the configured size, or when the configured size or range changes.
+//! equals the configured size, or when the configuration names another size or range.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use wk_os::file::{self, MODE_DEFAULT};
 use wk_telemetry::{Damaged, read_text_or_report};
-use wk_types::Daemon;
+use wk_types::{Daemon, Pool};
 
 use crate::config::Config;
 use crate::limits::SLOTS_MAX;
@@ -28,12 +28,18 @@ struct Entry {
 pub struct Overrides {
     path: PathBuf,
     entries: BTreeMap<String, Entry>,
+    /// Pools with the default range. That changes with the machine and the release, which must not end an override.
+    default_pools: Vec<Daemon>,
 }
 
 impl Overrides {
     /// Reads the file. Invalid entries are ignored, so the configured size is used.
     pub fn open(config: &Config) -> Self {
-        Self::read(config.data_dir.join("supervisor").join("overrides.json"))
+        let has_default = |pool: &Pool| {
+            ["", ".min", ".max"].iter().all(|end| config.source_of(&format!("workers.{}{end}", pool.name())).is_empty())
+        };
+        let default_pools = Pool::ALL.into_iter().filter(has_default).map(Daemon::Worker).collect();
+        Self { default_pools, ..Self::read(config.data_dir.join("supervisor").join("overrides.json")) }
     }
 
     fn read(path: PathBuf) -> Self {
@@ -47,7 +53,7 @@ impl Overrides {
             }
             tracing::warn!(%err, path = %path.display(), "invalid overrides, using the configuration");
         }
-        Self { path, entries: parsed.unwrap_or_default() }
+        Self { path, entries: parsed.unwrap_or_default(), default_pools: Vec::new() }
     }
 
     /// Pool sizes that replace the configured ones.
@@ -62,7 +68,7 @@ impl Overrides {
             let is_unchanged =
                 configured.get(&daemon) == Some(&entry.configured) && maxima.get(&daemon) == entry.max.as_ref();
             let is_in_range = matches!(daemon, Daemon::Worker(_)) && (1..=SLOTS_MAX).contains(&entry.slots);
-            if is_unchanged && is_in_range {
+            if (is_unchanged || self.default_pools.contains(&daemon)) && is_in_range {
                 sizes.insert(daemon, entry.slots);
             }
         }

@@ -381,7 +381,8 @@ async fn fault_80_sigterm_cancels_start() {
 
 #[tokio::test]
 async fn scale_override_is_persisted_and_shown() {
-    let mut node = TestNode::start().await;
+    let mut node = NodeBuilder::new("workers: {channel: 1}").spawn();
+    node.wait_for_status("ready", |s| s.overall == "ready").await;
     node.wkctl_ok(&["scale", "worker.channel=2"]).await;
     assert!(
         node.wkctl_ok(&["status"]).await.contains("override: worker.channel=2 by command, the configuration says 1")

@@ -53,7 +53,7 @@ async fn mistake_in_one_pool_changes_no_pool() {
 
 #[tokio::test]
 async fn override_of_a_range_survives_the_supervisor_and_ends_with_a_new_range() {
-    let mut node = NodeBuilder::new("workers: {push: {min: 2, max: 3}}").spawn();
+    let mut node = NodeBuilder::new("workers: {user: 1, channel: 1, push: {min: 2, max: 3}}").spawn();
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     assert_eq!(push_worker_count(&node).await, 2);
     // Even the minimum is an override, because it keeps the pool from growing.
@@ -74,4 +74,16 @@ async fn override_of_a_range_survives_the_supervisor_and_ends_with_a_new_range()
 
     node.wkctl_ok(&["scale", "worker.push=1"]).await;
     assert!(node.wkctl_ok(&["scale", "worker.push=auto"]).await.ends_with("worker.push has 3 workers\n"));
+}
+
+#[tokio::test]
+async fn override_from_before_the_default_range_stays() {
+    let mut node = TestNode::start().await;
+    node.wkctl_ok(&["stop", "--supervisor"]).await;
+    node.wait_for_exit().await;
+    let overrides = r#"{"worker.push":{"slots":5,"configured":1}}"#;
+    std::fs::write(node.dir().join("data/supervisor/overrides.json"), overrides).unwrap();
+    node.spawn_supervisor();
+    node.wait_for_status("ready", |s| s.overall == "ready").await;
+    assert_eq!(push_worker_count(&node).await, 5);
 }

@@ -52,10 +52,6 @@ pub struct Config {
     /// `conversation.userMaxCount`: maximum number of conversations in a list, besides the pinned ones. The ones with
     /// the newest messages are shown.
     pub conversations_max: usize,
-    /// `conversation.exact`.
-    pub exact_conversations: bool,
-    /// `channel.omitOpenStreams`.
-    pub omit_open_streams: bool,
     /// `channel.membersMayReact`.
     pub members_may_react: bool,
     /// `disableCMDMessageSync`: users get no offline commands.
@@ -175,8 +171,6 @@ impl Config {
             datasource_pulls: config.datasource.pull.clone(),
             before_send: wk_config::BeforeSend { secret: Vec::new(), ..config.hooks.before_send.clone() },
             conversations_max: usize::try_from(config.conversation.user_max_count).unwrap_or(usize::MAX),
-            exact_conversations: config.conversation.exact,
-            omit_open_streams: config.channel.omit_open_streams,
             members_may_react: config.channel.members_may_react,
             offline_commands_disabled: config.disable_cmd_message_sync,
             alerts: config.alerts.clone(),

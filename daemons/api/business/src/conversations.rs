@@ -203,8 +203,7 @@ async fn load_entries(
     uid: &str,
     rows: Vec<(ChannelKey, pb::Conversation)>,
 ) -> Result<Vec<ConversationEntry>, NodeError> {
-    let to_query =
-        |(channel, row): &(_, _)| pb::HeadQuery { find_mention: true, ..unread_query(node, uid, channel, row) };
+    let to_query = |(channel, row): &(_, _)| pb::HeadQuery { find_mention: true, ..unread_query(uid, channel, row) };
     let heads = read_recent_messages(node, &rows, to_query, 0).await?;
     let mut entries = Vec::with_capacity(rows.len());
     for ((channel, row), recent) in rows.into_iter().zip(heads) {
@@ -223,11 +222,11 @@ pub fn head_query(uid: &str, channel: &ChannelKey, floor: u32) -> pb::HeadQuery 
 }
 
 /// Query for the head from which [`ReadPosition::unread_count`] counts.
-fn unread_query(node: &dyn Node, uid: &str, channel: &ChannelKey, row: &pb::Conversation) -> pb::HeadQuery {
+fn unread_query(uid: &str, channel: &ChannelKey, row: &pb::Conversation) -> pb::HeadQuery {
     pb::HeadQuery {
         count_after_seq: Some(row.read.max(row.deleted)),
         marked_seq: row.marked,
-        red_dot_only: node.status().exact_conversations,
+        red_dot_only: true,
         ..head_query(uid, channel, 0)
     }
 }

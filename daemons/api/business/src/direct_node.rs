@@ -46,13 +46,7 @@ impl<C: std::fmt::Debug + Send + Sync + 'static> Node for DirectNode<C> {
         (self.respond)(&self.cluster, op).map_err(|error| CallError::from(error).into())
     }
     fn status(&self) -> NodeStatus {
-        NodeStatus {
-            feature_level: LEVEL_RETENTION,
-            content_epoch: 0,
-            clock: ClusterClock::default(),
-            exact_conversations: false,
-            enforce_expire: false,
-        }
+        NodeStatus { feature_level: LEVEL_RETENTION, content_epoch: 0, clock: ClusterClock::default() }
     }
     fn announce(&self, _: Announcement<'_>) {}
     fn supports_events(&self) -> bool {

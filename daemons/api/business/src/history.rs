@@ -9,7 +9,7 @@ use crate::channel_log::{
 };
 use crate::dto::{MessageResp, MessageSync, SyncedMessages};
 use crate::error::{ApiError, internal_error};
-use crate::events::open_streams::take_open_streams;
+use crate::events::open_streams::OpenStreamFilter;
 use crate::events::stream_state::{fill_stream_state_with, select_stream_messages};
 use crate::infra::memory_budget;
 use crate::limits::{OPEN_STREAM_REFILL_MAX, READ_PAGE_MESSAGES, SYNC_LIMIT_MAX};
@@ -157,15 +157,16 @@ async fn sync_page(
 ) -> Result<SyncedMessages, ApiError> {
     let page = PageQuery::from_request(&request);
     let to_api_error = |err: NodeError| internal_error(READ_FAILED, &err);
+    let mut open_streams = OpenStreamFilter::new(&request.login_uid, request.omit_open_streams);
     let mut refill = 0;
     let (mut messages, more) = loop {
         let larger = PageQuery { limit: page.limit + refill, ..page };
         let (mut messages, more) =
             read_with_streams(node, &request, view, larger, include_private).await.map_err(to_api_error)?;
-        if request.omit_open_streams != Some(true) {
+        let open = open_streams.take(node, &view.channel, &mut messages).await.map_err(to_api_error)?;
+        if open.is_empty() && refill == 0 {
             break (messages, more);
         }
-        let open = take_open_streams(node, &view.channel, &mut messages).await.map_err(to_api_error)?;
         let open_count = i64::try_from(open.len()).unwrap_or(i64::MAX);
         // The SDKs take a short page for the end of the history, so other messages replace the open streams.
         if !more || open_count <= refill || page.has_more(messages.len()) || refill == OPEN_STREAM_REFILL_MAX {

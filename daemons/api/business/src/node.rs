@@ -83,7 +83,7 @@ impl NodeError {
     }
 }
 
-/// State of the cluster according to its last reply, and the settings that say how its data is read.
+/// State of the cluster according to its last reply.
 #[derive(Debug, Clone, Copy)]
 pub struct NodeStatus {
     /// Feature level of the cluster, see [`wk_types::features`].
@@ -92,10 +92,6 @@ pub struct NodeStatus {
     /// ever restored.
     pub content_epoch: u64,
     pub clock: ClusterClock,
-    /// Value of `conversation.exact`.
-    pub exact_conversations: bool,
-    /// Value of `retention.enforceExpire`.
-    pub enforce_expire: bool,
 }
 
 /// A change of stored messages about which the owner of their channel is told.
@@ -164,10 +160,6 @@ impl dyn Node {
 pub struct LiveNode {
     /// Client of the cluster daemon.
     pub cluster_client: ClusterDataClient,
-    /// Value of `conversation.exact`.
-    pub exact_conversations: bool,
-    /// Value of `retention.enforceExpire`.
-    pub enforce_expire: bool,
     /// Control calls to the workers.
     pub owners: Owners,
     /// Message ids.
@@ -234,8 +226,6 @@ impl Node for LiveNode {
             feature_level: self.cluster_client.feature_level(),
             content_epoch: self.cluster_client.content_epoch(),
             clock: self.cluster_client.clock(),
-            exact_conversations: self.exact_conversations,
-            enforce_expire: self.enforce_expire,
         }
     }
 

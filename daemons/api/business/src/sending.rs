@@ -361,7 +361,10 @@ fn resolve_channel(
 
 /// Header flags as stored in the log: 1 noPersist, 2 redDot, 4 syncOnce. A flag is set only by the value 1.
 fn header_flags(header: &SendHeader) -> u8 {
-    u8::from(header.no_persist == 1) | u8::from(header.red_dot == 1) << 1 | u8::from(header.sync_once == 1) << 2
+    let flags = u8::from(header.no_persist == 1) | u8::from(header.sync_once == 1) << 2;
+    // COMPAT: the original counts every stored message as unread, so its backends often send no header.
+    let has_red_dot = header.red_dot.map_or(flags == 0, |red_dot| red_dot == 1);
+    flags | u8::from(has_red_dot) << 1
 }
 
 /// Creates a `client_msg_no` for a message without one: 32 hexadecimal digits and `0`.
@@ -462,6 +465,14 @@ mod tests {
     }
 
     #[test]
+    fn missing_red_dot_is_set_except_for_commands_and_unstored_messages() {
+        let flags = |header: &str| header_flags(&crate::dto::decode(header.as_bytes()).unwrap());
+        assert_eq!(["{}", r#"{"red_dot":null}"#, r#"{"no_persist":0,"sync_once":0}"#].map(flags), [2; 3]);
+        assert_eq!([r#"{"red_dot":0}"#, r#"{"no_persist":1}"#, r#"{"sync_once":1}"#].map(flags), [0, 1, 4]);
+        assert_eq!(flags(r#"{"sync_once":1,"red_dot":1}"#), 6);
+    }
+
+    #[test]
     fn builds_internal_channel_ids() {
         assert_eq!(&*planned_message(request("u2", 1)).channel.id, "u2@u1");
         assert_eq!(&*planned_message(request("g1", 2)).channel.id, "g1");
@@ -554,7 +565,7 @@ mod tests {
 
     #[test]
     fn sets_flags_and_default_client_msg_no() {
-        let header = SendHeader { no_persist: 2, red_dot: 1, sync_once: 0 };
+        let header = SendHeader { no_persist: 2, red_dot: Some(1), sync_once: 0 };
         let message = planned_message(MessageSend { header, is_stream: 1, ..request("g1", 2) });
         assert_eq!((message.flags, message.setting), (2, 2));
         assert_eq!(message.client_msg_no.len(), 33);

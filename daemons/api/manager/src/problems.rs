@@ -5,7 +5,6 @@
 pub(crate) mod backup;
 pub mod issues;
 pub mod key;
-pub(crate) mod key_notes;
 pub mod node_problems;
 pub(crate) mod other_nodes;
 pub(crate) mod problem_list;

@@ -36,7 +36,7 @@ pub(super) async fn start_reply(demo: &Demo, user: &DemoUser, lang: Lang) -> Res
         .try_acquire_owned()
         .map_err(|_| ApiError::Unavailable("the assistant is busy"))?;
     let message = MessageSend {
-        header: SendHeader { red_dot: 1, ..SendHeader::default() },
+        header: SendHeader::default(),
         is_stream: 1,
         from_uid: make_id(ASSISTANT, &user.session_id),
         channel_id: user.uid(),

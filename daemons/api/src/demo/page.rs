@@ -61,10 +61,6 @@ texts! {
     seconds = "s", "秒";
     minutes = "min", "分钟";
     hours = "h", "小时";
-    expiry_off = "This node keeps all messages. Start it with this variable, or set retention.enforceExpire. It then \
-        also deletes the expired messages that are already stored.",
-        "此节点会保留所有消息。请用下面的变量启动，或设置 retention.enforceExpire。\
-         届时已存储的过期消息也会被删除。";
     keep_down = "Leave it dead for 5 s", "保持终止 5 秒";
     outage_timeline = "The last message while a part was dead", "部分进程终止期间的最后一条消息";
     phone_hint = "Point its camera here. Whoever has this picture is Ben until tomorrow.",
@@ -118,7 +114,6 @@ struct DemoPage<'a> {
     /// Address of the HTTP API's documentation. Empty: the visitor cannot open it.
     docs_url: &'a str,
     can_kill: bool,
-    can_expire: bool,
 }
 
 impl DemoPage<'_> {
@@ -178,7 +173,6 @@ pub(super) async fn index(State(demo): State<Demo>, request: Request<axum::body:
         manager_url: &manager_url,
         docs_url: &docs_url,
         can_kill: demo.config.allow_kill,
-        can_expire: demo.api.node.status().enforce_expire,
     };
     let mut response = html_response(page.render());
     if let Ok(csp) = HeaderValue::try_from(csp) {

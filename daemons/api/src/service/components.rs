@@ -123,8 +123,6 @@ impl Components {
         let node: Arc<dyn Node> = Arc::new(LiveNode {
             admission: start_admission(context, &metrics, &tasks, &background_stop),
             cluster_client: cluster.clone(),
-            exact_conversations: config.exact_conversations,
-            enforce_expire: context.config().retention.enforce_expire,
             owners,
             id_allocator,
             links,

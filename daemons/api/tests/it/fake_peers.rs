@@ -201,7 +201,13 @@ impl UserAdmin for FakePeers {
 
     async fn online(&self, request: Request<worker::OnlineRequest>) -> Result<Response<worker::OnlineReply>, Status> {
         self.fail_if_fenced()?;
-        let conn = |uid: &String| worker::OnlineConn { uid: uid.clone(), device_flag: 1, device_level: 0, conn: 9 };
+        let conn = |uid: &String| worker::OnlineConn {
+            uid: uid.clone(),
+            device_flag: 1,
+            device_level: 0,
+            conn: 9,
+            lacks_events: false,
+        };
         Ok(Response::new(worker::OnlineReply { conns: request.get_ref().uids.iter().map(conn).collect() }))
     }
 

@@ -38,14 +38,12 @@ function withTestAddresses(text) {
   return Object.entries(addresses).reduce((result, [documented, actual]) => result.replaceAll(documented, actual), text);
 }
 
-/** Runs `wksupervisor init` in `folder`, and adds the keys of the guide to their sections. Returns the file's text. */
+/** Runs `wksupervisor init` in `folder`, and adds the keys of the guide. Returns the file's text. */
 function initConfig() {
   execFileSync(join(process.env.WK_BIN_DIR, 'wksupervisor'), ['init', '--config', 'wukongim.yaml'], { cwd: folder, env: { HOME: folder } });
-  let config = readFileSync(join(folder, 'wukongim.yaml'), 'utf8');
-  for (const sample of samples('yaml')) {
-    const [section, ...lines] = sample.split('\n').filter((line) => line && !line.includes('…'));
-    config = config.replace(new RegExp(`^${section}.*$`, 'm'), [section, ...lines].join('\n'));
-  }
+  const [clients, webhook] = samples('yaml');
+  const [section, ...lines] = clients.split('\n').filter((line) => line && !line.includes('…'));
+  const config = readFileSync(join(folder, 'wukongim.yaml'), 'utf8').replace(section, [section, ...lines].join('\n')) + webhook;
   return config.replace(':8081', `:${webhookPort}`);
 }
 
@@ -56,7 +54,7 @@ before(async () => {
   [webhookPort] = await freePorts(1);
   folder = mkdtempSync(join(tmpdir(), 'wka'));
   // A new device with more chats than this gets a cut response.
-  const config = initConfig().replace('\nconversation:\n', '\nconversation:\n  userMaxCount: 102\n');
+  const config = `${initConfig()}conversation: {userMaxCount: 102}\n`;
   // The test chooses the addresses on which the node listens.
   node = await Node.start(config.replace(/^( *addr|wsAddr|httpAddr):.*\n/gm, ''));
   node.token = /^managerToken: (.*)/m.exec(config)[1];

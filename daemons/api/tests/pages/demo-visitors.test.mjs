@@ -22,12 +22,6 @@ test('the session limit applies to each address separately', async (t) => {
   await page.setExtraHTTPHeaders({ 'X-Forwarded-For': '203.0.113.8' });
   await page.reload();
   await page.getByText('Half an hour ago').first().waitFor();
-
-  // This node would keep a message with a lifetime, so the page offers none, and names the key.
-  assert.equal(await page.locator('select:visible').count(), 0);
-  await page.getByRole('button', { name: 'Server' }).click();
-  await page.getByRole('button', { name: 'Send a message that disappears' }).click();
-  await page.getByText('WK_RETENTION_ENFORCEEXPIRE=true').waitFor();
 });
 
 test('sessions created during a roll of the api stay valid', async () => {

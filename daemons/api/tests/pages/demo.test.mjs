@@ -10,7 +10,7 @@ import { Node, closeBrowser, waitForCount, openPage, checkKeyboardAccess, checkA
 
 /** @type {Node} */
 let node;
-before(async () => { node = await Node.start('\ndemo:\n  kill: true\nretention:\n  enforceExpire: true\n'); });
+before(async () => { node = await Node.start('\ndemo:\n  kill: true\n'); });
 after(async () => { await closeBrowser(); await node?.stop(); });
 
 const panel = (page, who) => page.locator(`.client[data-user="${who}"]`);

@@ -40,7 +40,7 @@ impl PeerConfig {
             auto_id: cluster.node_id.is_auto,
             server_addr: cluster.own_addr(),
             zone: cluster.zone.trim().to_lowercase().replace(char::is_control, " "),
-            replace_after: cluster.replace_after,
+            replace_after: cluster.replace_after.map(|time| time.0).filter(|time| !time.is_zero()),
             token: cluster.token.clone(),
             insecure: cluster.insecure,
             init_nodes: cluster.init_nodes.clone(),

@@ -60,8 +60,6 @@ pub struct RetentionSettings {
     pub min_age: Duration,
     /// A temporary channel that was not used for this time is removed with all its rows.
     pub temp_channel_ttl: Duration,
-    /// Whether messages are deleted when their field `expire` has passed.
-    pub enforce_expire: bool,
 }
 
 impl Default for RetentionSettings {
@@ -87,7 +85,6 @@ impl RetentionSettings {
             total_bytes_max: config.total_bytes.map_or(0, |bytes| bytes.0.0),
             min_age: Duration::from_secs(3600),
             temp_channel_ttl: Duration::from_secs(30 * 86_400),
-            enforce_expire: config.enforce_expire,
         }
     }
 
@@ -108,20 +105,6 @@ impl RetentionSettings {
     pub fn is_exempt(&self, channel_type: u8, overrides: Option<RetentionLimits>) -> bool {
         let explicit = overrides.unwrap_or_default().or(self.by_type.get(&channel_type).copied().unwrap_or_default());
         explicit != RetentionLimits::default() && self.limits_for(channel_type, overrides).is_unlimited()
-    }
-
-    /// Channel types for which every channel has to be checked. `None`: all types.
-    pub fn limited_types(&self) -> Option<Vec<u8>> {
-        if !self.global.is_unlimited() {
-            return None;
-        }
-        Some(
-            self.by_type
-                .iter()
-                .filter(|(_, limits)| !limits.is_unlimited())
-                .map(|(channel_type, _)| *channel_type)
-                .collect(),
-        )
     }
 }
 
@@ -162,10 +145,6 @@ mod tests {
             settings.limits_for(2, Some(overrides)),
             RetentionLimits { age_s: Some(7_776_000), count: Some(0), bytes: Some(5) }
         );
-        assert_eq!(settings.limited_types(), None);
-        config.max_age = None;
-        assert_eq!(RetentionSettings::from_config(&config).limited_types(), Some(vec![2]));
-        assert_eq!(RetentionSettings::from_config(&Retention::default()).limited_types(), Some(vec![]));
     }
 
     #[test]

@@ -203,7 +203,8 @@ impl Dispatcher {
             }
             Op::Current(request) => {
                 let now_ms = self.shards.conditions().clock().now_ms();
-                self.submit_read(&self.slow_read_pool, responder, move |db| {
+                // Every push waits for this read, so it must not have a low priority.
+                self.submit_read(&self.read_pool, responder, move |db| {
                     query::revalidate(db, &request, now_ms).map(ReplyResult::Current)
                 });
             }

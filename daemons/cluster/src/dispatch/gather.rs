@@ -42,9 +42,7 @@ impl Dispatcher {
         let time_limit = match &op {
             Op::Lookup(request) if request.partial => barrier.with_round_trips(PARTIAL_READ_TIMEOUT),
             Op::Journal(request) => BARRIER_TIMEOUT + Duration::from_millis(request.wait_ms.min(JOURNAL_WAIT_MS_MAX)),
-            op if self.overdue.is_enabled() && ExpiryWait::of(op) == Some(ExpiryWait::Read) => {
-                BARRIER_TIMEOUT + ExpiryWait::Read.limit()
-            }
+            op if ExpiryWait::of(op) == Some(ExpiryWait::Read) => BARRIER_TIMEOUT + ExpiryWait::Read.limit(),
             _ => BARRIER_TIMEOUT,
         };
         let deadline = Instant::now() + time_limit;

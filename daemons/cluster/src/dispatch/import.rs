@@ -9,7 +9,7 @@ use wk_cluster_state::messages::response::decode_imported;
 use wk_cluster_state::messages::state_machine::{check_channel_id, check_import};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
-use wk_types::features::{LEVEL_IMPORT, level_required};
+use wk_types::features::{LEVEL_EXPIRY, LEVEL_IMPORT, level_required};
 
 use super::Dispatcher;
 use crate::limits::{ENTRY_BYTES_TARGET, ENTRY_MESSAGES_TARGET};
@@ -34,7 +34,12 @@ impl Dispatcher {
             has_more: request.more,
             records: &request.records,
         };
-        let message_count = check_import(&import)?.len();
+        let messages = check_import(&import)?;
+        // Below this level they would be indexed, and perhaps deleted.
+        if self.shards.feature_level() < LEVEL_EXPIRY && messages.iter().any(|message| message.has_lifetime()) {
+            return Err(RequestRefusal::not_ready(level_required("imports of messages with expire", LEVEL_EXPIRY)));
+        }
+        let message_count = messages.len();
         if message_count > ENTRY_MESSAGES_TARGET || message_count > 1 && request.records.len() > ENTRY_BYTES_TARGET {
             return Err(RequestRefusal::too_large("too many messages for one request"));
         }

@@ -72,8 +72,7 @@ impl Dispatcher {
 
     /// Starts a read that has passed its barrier. Returns the future that finishes it, if there is one.
     pub(super) fn start_read(self: &Arc<Self>, read: LocalRead, responder: PendingResponse) -> Option<PendingWork> {
-        if self.overdue.is_enabled()
-            && let Some(kind) = ExpiryWait::of(&read.op)
+        if let Some(kind) = ExpiryWait::of(&read.op)
             && read.shards.iter().any(|shard| self.overdue_since(*shard).is_some())
         {
             return Some(Arc::clone(self).hold_and_read(kind, read, responder).boxed());

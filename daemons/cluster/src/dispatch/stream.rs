@@ -57,9 +57,8 @@ impl DataService {
         });
         let (response_tx, response_rx) = mpsc::channel(REQUESTS_IN_FLIGHT_MAX);
         let features = to_wire_level(self.dispatcher.shards.feature_level());
-        let enforces_expiry = self.dispatcher.remover.settings.enforce_expire;
         response_tx
-            .try_send(pb::Reply { features, enforces_expiry, ..pb::Reply::default() })
+            .try_send(pb::Reply { features, enforces_expiry: true, ..pb::Reply::default() })
             .map_err(io::Error::other)?;
         let writer = AbortOnDropHandle::new(tokio::spawn(write_messages(response_rx, write, DATA_PREFACE)));
         serve_stream(self.dispatcher, requests, response_tx, self.stop).await;

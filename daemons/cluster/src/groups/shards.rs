@@ -15,7 +15,6 @@ use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::group::{GroupPlacement, channel_group_id, shard_of_group, slot_group_id};
 use wk_cluster_state::messages::ChannelStateMachine;
 use wk_cluster_state::messages::changes::LastChangeTime;
-use wk_cluster_state::messages::command::with_chat_state;
 use wk_cluster_state::messages::expiry_index::ExpirySchedule;
 use wk_cluster_state::messages::newest_id::NewestIdTracker;
 use wk_cluster_state::messages::reclaim::{Reclaimer, stored_bytes};
@@ -24,11 +23,12 @@ use wk_cluster_state::metadata::MetadataStateMachine;
 use wk_os::clock::unix_ms;
 use wk_raft::{CommittedMembers, Group, GroupError, Groups, OpenError, StateMachine};
 use wk_store::{DataDb, GroupId, StoreError, abort_process};
-use wk_types::features::LEVEL_CHAT_STATE;
+use wk_types::features::{LEVEL_CHAT_STATE, LEVEL_EXPIRY};
 use wk_types::{Bucket, NodeId};
 
 use super::append::ChannelGroup;
 use super::conditions::Conditions;
+use super::versions::CommandVersions;
 use crate::limits::{OPEN_CONCURRENCY, STARTUP_ELECTION_TIMEOUT};
 use crate::metrics::Metrics;
 
@@ -60,6 +60,8 @@ pub struct GroupContext {
     pub metrics: Metrics,
     /// Layout and members of the cluster.
     pub cluster_state: ClusterState,
+    /// See [`wk_config::ProtectionRecord::enforced_expire`].
+    pub enforced_expire: bool,
     /// Number of `chan` rows that each channel group caches.
     pub cache_rows_max: usize,
     /// Runs the tasks of channel groups.
@@ -71,6 +73,7 @@ pub struct GroupContext {
 #[derive(Debug)]
 struct Inner {
     context: GroupContext,
+    versions: CommandVersions,
     layout: ClusterLayout,
     slot_groups: Vec<OnceLock<Group>>,
     channel_groups: Vec<Arc<ChannelGroup>>,
@@ -116,14 +119,12 @@ impl Shards {
     /// Creates the groups of a layout. None of them is open yet.
     pub fn new(context: GroupContext, layout: ClusterLayout) -> Self {
         let shard_count = layout.shard_count;
+        let versions =
+            CommandVersions { cluster_state: context.cluster_state.clone(), enforced_expire: context.enforced_expire };
         let mut channel_groups = Vec::with_capacity(shard_count.into());
         for shard in 0..shard_count {
             let placement = GroupPlacement { group: channel_group_id(shard), shard, shard_count };
-            channel_groups.push(Arc::new(ChannelGroup::new(
-                placement,
-                context.metrics.clone(),
-                context.cluster_state.clone(),
-            )));
+            channel_groups.push(Arc::new(ChannelGroup::new(placement, context.metrics.clone(), versions.clone())));
         }
         let slot_groups = (0..shard_count).map(|_| OnceLock::new()).collect();
         let newest_id = NewestIdTracker::default();
@@ -138,6 +139,7 @@ impl Shards {
         Self {
             inner: Arc::new(Inner {
                 context,
+                versions,
                 layout,
                 slot_groups,
                 channel_groups,
@@ -183,9 +185,19 @@ impl Shards {
         self.inner.context.cluster_state.feature_level()
     }
 
-    /// Applies [`with_chat_state`] to a removal, edit or import, if the feature level allows it.
+    /// See [`CommandVersions::upgrade`].
     pub fn upgrade_command(&self, command: Bytes) -> Bytes {
-        if self.feature_level() < LEVEL_CHAT_STATE { command } else { with_chat_state(&command, unix_ms()) }
+        self.inner.versions.upgrade(command)
+    }
+
+    /// See [`GroupContext::enforced_expire`].
+    pub fn enforced_expire(&self) -> bool {
+        self.inner.context.enforced_expire
+    }
+
+    /// Whether expired messages are deleted.
+    pub fn enforces_expiry(&self) -> bool {
+        self.feature_level() >= if self.enforced_expire() { LEVEL_CHAT_STATE } else { LEVEL_EXPIRY }
     }
 
     /// Layout and members of the cluster.

@@ -6,7 +6,6 @@
 //!
 //! A new leader first checks all its buckets. Reads wait for that, see [`OverdueShards`].
 
-mod backfill;
 mod clock;
 mod clock_file;
 mod due;
@@ -23,13 +22,13 @@ use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::messages::command::encode_expiry_index_change;
-use wk_cluster_state::messages::expiry_index::{ExpiryEntry, ExpiryIndexChange};
+use wk_cluster_state::messages::expiry_index::{self, ExpiryEntry, ExpiryIndexChange};
 use wk_os::clock::{unix_ms, until_next_tick};
 use wk_rpc::requests::ExpiryWait;
 use wk_store::{ChannelNumber, keys};
 use wk_telemetry::LogRateLimiter;
 use wk_types::Bucket;
-use wk_types::features::LEVEL_CHAT_STATE;
+use wk_types::features::LEVEL_EXPIRY;
 
 use self::clock::{ClockReading, ExpiryClock};
 use self::clock_file::ClockFile;
@@ -68,15 +67,14 @@ struct GroupScans {
     leadership: Option<Leadership>,
     /// Buckets whose scan has not yet succeeded in that leadership.
     unchecked: HashSet<Bucket>,
+    /// The index has no row that [`Expirer::convert_index`] would drop.
+    is_converted: bool,
 }
 
 impl Expirer {
-    /// Returns only if `retention.enforceExpire` is off. Cancel-safe: the next process repeats unfinished work.
+    /// Never returns. Cancel-safe: the next process repeats unfinished work.
     pub async fn run(self) {
         let file = ClockFile::new(&self.dir);
-        if !self.remover.settings.enforce_expire {
-            return file.remove().await;
-        }
         let started = ClockReading::now();
         let clock = loop {
             let file = file.clone();
@@ -88,13 +86,17 @@ impl Expirer {
         };
         let save_clock = async {
             loop {
-                file.save(self.read_clock(&clock)).await;
+                let now = self.read_clock(&clock);
+                // The file also shows that this node deletes expired messages.
+                if self.remover.shards.enforces_expiry() {
+                    file.save(now).await;
+                }
                 sleep(until_next_tick(EXPIRY_CLOCK_SAVE_INTERVAL)).await;
             }
         };
         let permits = Semaphore::new(EXPIRY_BUCKETS_IN_FLIGHT_MAX);
         let groups = self.remover.shards.channel_groups().iter().map(|group| self.run_group(group, &clock, &permits));
-        tokio::join!(save_clock, self.watch_quorums(), self.run_backfill(), join_all(groups));
+        tokio::join!(save_clock, self.watch_quorums(), join_all(groups));
     }
 
     /// Advances the clock to the present, and returns a copy.
@@ -102,18 +104,15 @@ impl Expirer {
         let slowest_peer_ms =
             self.reconciler.as_ref().and_then(|reconciler| reconciler.clock_offsets().slowest_peer_ms());
         let mut clock = clock.lock();
-        if let Some(gap_ms) = clock.observe(ClockReading::now(), slowest_peer_ms) {
+        if let Some(gap_ms) = clock.observe(ClockReading::now(), slowest_peer_ms)
+            && self.remover.shards.enforces_expiry()
+        {
             tracing::warn!(
                 gap_s = gap_ms / 1000,
                 "this node cannot confirm that the clock is right: older messages expire up to this much later"
             );
         }
         clock.clone()
-    }
-
-    fn is_leader(&self, group: &ChannelGroup) -> bool {
-        self.remover.shards.feature_level() >= LEVEL_CHAT_STATE
-            && group.raft_group().is_some_and(|group| group.is_leader())
     }
 
     /// Messages also become overdue while a leader has no quorum, and its term may outlast that.
@@ -149,6 +148,10 @@ impl Expirer {
                     }
                 }
                 Some(leadership) => {
+                    if let Err(err) = self.convert_index(group, &mut scans).await {
+                        pause_after_failure(&err).await;
+                        continue;
+                    }
                     if !leadership.is_caught_up && scans.leadership.replace(leadership) != Some(leadership) {
                         scans.unchecked = placement.buckets().collect();
                         placement.buckets().for_each(|bucket| schedule.add(bucket, 0));
@@ -168,6 +171,22 @@ impl Expirer {
             // Both outcomes lead to the next round.
             timeout(pause, self.overdue.wait_for_new_leadership(placement.shard)).await.ok();
         }
+    }
+
+    /// COMPAT: at feature level 12, [converts](expiry_index) an index that no other command has converted yet.
+    async fn convert_index(&self, group: &Arc<ChannelGroup>, scans: &mut GroupScans) -> Result<(), RequestRefusal> {
+        let shards = &self.remover.shards;
+        if scans.is_converted || shards.feature_level() < LEVEL_EXPIRY {
+            return Ok(());
+        }
+        let _pin = shards.pin_replicas();
+        let placement = group.placement();
+        if self.remover.read(move |db| Ok(expiry_index::needs_conversion(db, placement)?)).await? {
+            let change = ExpiryIndexChange { bucket: placement.shard, ..ExpiryIndexChange::default() };
+            self.change_index(group, &change).await?;
+        }
+        scans.is_converted = true;
+        Ok(())
     }
 
     /// Deletes the due messages of a group.
@@ -224,9 +243,10 @@ impl Expirer {
         let mut from = keys::idx_expiry(bucket, schedule.take(bucket), ChannelNumber(0), 0);
         let mut postponed_for: Option<Duration> = None;
         let mut postponed_count = 0;
+        let group_id = group.placement().group;
         loop {
             let page_clock = Arc::clone(&clock);
-            let page = self.remover.read(move |db| find_due(db, bucket, &from, &page_clock)).await?;
+            let page = self.remover.read(move |db| find_due(db, group_id, bucket, &from, &page_clock)).await?;
             postponed_for = postponed_for.into_iter().chain(page.postponed.iter().copied()).min();
             postponed_count += page.postponed.len() as u64;
             self.delete(group, bucket, page.channels).await?;
@@ -284,7 +304,8 @@ impl Expirer {
     }
 
     async fn change_index(&self, group: &Arc<ChannelGroup>, change: &ExpiryIndexChange) -> Result<(), RequestRefusal> {
-        self.remover.propose(group, encode_expiry_index_change(change), RemovalReason::Expire).await.map(drop)
+        let command = self.remover.shards.upgrade_command(encode_expiry_index_change(change));
+        self.remover.propose(group, command, RemovalReason::Expire).await.map(drop)
     }
 }
 

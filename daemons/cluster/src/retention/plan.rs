@@ -15,7 +15,7 @@ use wk_link::record::decode_row;
 use wk_proto::cluster::v1 as pb;
 use wk_store::{Cf, ChannelNumber, DataDb, Direction, StoreError, keys as store_keys};
 use wk_types::Bucket;
-use wk_types::channel::{CMD_SUFFIX, strip_cmd_suffix};
+use wk_types::channel::strip_cmd_suffix;
 use wk_types::message_ids::time_ms;
 
 use super::streams;
@@ -95,35 +95,13 @@ impl TrimPlanner {
     /// Finds the messages over a limit in one bucket.
     pub fn plan_bucket(&self, db: &DataDb, bucket: Bucket) -> Result<Vec<PlannedTrim>, StoreError> {
         let overrides = load_overrides(db, bucket)?;
-        let covers_all = self.size_cutoff_s.is_some() || self.settings.enforce_expire;
-        let types = if covers_all { None } else { self.settings.limited_types() };
-        let prefixes = match &types {
-            Some(types) => types.iter().map(|channel_type| store_keys::chan(bucket, *channel_type, &[])).collect(),
-            None => vec![bucket.index().to_be_bytes().to_vec()],
-        };
+        let prefix = bucket.index().to_be_bytes();
         let mut trims = Vec::new();
         let mut outcome = Ok(());
-        let mut visit = |key: &[u8], value: &[u8]| {
-            if outcome.is_ok() {
-                outcome = self.plan_channel(db, key, value, &overrides).map(|found| trims.extend(found));
-            }
+        db.scan(Cf::Chan, &prefix, &store_keys::prefix_end(&prefix), Direction::Forward, |key, value| {
+            outcome = self.plan_channel(db, key, value, &overrides).map(|found| trims.extend(found));
             outcome.is_ok()
-        };
-        for prefix in prefixes {
-            db.scan(Cf::Chan, &prefix, &store_keys::prefix_end(&prefix), Direction::Forward, &mut visit)?;
-        }
-        // Also check channels that have their own limits although their type has no limit.
-        for (channel_type, id) in overrides
-            .keys()
-            .filter(|(channel_type, _)| types.as_ref().is_some_and(|types| !types.contains(channel_type)))
-        {
-            for id in [id.clone(), format!("{id}{CMD_SUFFIX}")] {
-                let key = store_keys::chan(bucket, *channel_type, id.as_bytes());
-                if let Some(value) = db.get(Cf::Chan, &key)? {
-                    visit(&key, &value);
-                }
-            }
-        }
+        })?;
         outcome.map(|()| trims)
     }
 
@@ -149,11 +127,9 @@ impl TrimPlanner {
                 first_seq = first_retained.min(first_seq_not_before(&message_log, self.cutoff_s)?);
             }
         }
-        if self.settings.enforce_expire {
-            // Otherwise a chat whose messages all expire would keep index rows for each of them forever.
-            let is_old = |message_id| time_ms(message_id).div_euclid(1000) < self.cutoff_s;
-            first_seq = first_seq.max(tombstones::end_of_deleted_prefix(db, bucket, &row, is_old)?);
-        }
+        // Otherwise a chat whose messages all expire would keep index rows for each of them forever.
+        let is_old = |message_id| time_ms(message_id).div_euclid(1000) < self.cutoff_s;
+        first_seq = first_seq.max(tombstones::end_of_deleted_prefix(db, bucket, &row, is_old)?);
         PlannedTrim::below_seq(&message_log, channel, first_seq, self.now_s, &[])
     }
 

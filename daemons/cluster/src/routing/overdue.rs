@@ -8,7 +8,6 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use wk_types::features::LEVEL_CHAT_STATE;
 
 use crate::groups::Shards;
 
@@ -25,7 +24,7 @@ pub struct Leadership {
 #[derive(Debug)]
 pub struct OverdueShards {
     shards: Shards,
-    /// By shard. Empty without `retention.enforceExpire`.
+    /// By shard.
     states: Box<[ShardState]>,
     /// Number of leaderships that have not caught up.
     overdue_count: AtomicUsize,
@@ -55,19 +54,14 @@ impl Leadership {
 
 impl OverdueShards {
     /// Records the leaderships that exist already.
-    pub fn new(shards: Shards, enforce_expire: bool) -> Self {
-        let count = if enforce_expire { shards.shard_count() } else { 0 };
+    pub fn new(shards: Shards) -> Self {
+        let count = shards.shard_count();
         let states = (0..count).map(|_| ShardState::default()).collect();
         let this = Self { shards, states, overdue_count: AtomicUsize::new(0) };
         for shard in 0..count {
             this.leadership(shard);
         }
         this
-    }
-
-    /// Value of `retention.enforceExpire`.
-    pub fn is_enabled(&self) -> bool {
-        !self.states.is_empty()
     }
 
     /// Whether a recorded leadership has not caught up. On a single node, all are recorded before the first read.
@@ -78,7 +72,7 @@ impl OverdueShards {
     /// The present leadership of a shard. `None`: this node does not lead it, or deletes no expired messages.
     pub fn leadership(&self, shard: u16) -> Option<Leadership> {
         let state = self.states.get(usize::from(shard))?;
-        if self.shards.feature_level() < LEVEL_CHAT_STATE {
+        if !self.shards.enforces_expiry() {
             return None;
         }
         let group = self.shards.channel_group_at(shard.into())?.raft_group();

@@ -113,14 +113,9 @@ fn start_dispatcher(
     let forwarder = Forwarder::new(shards.clone(), peers.clone(), metrics.cluster.forwarded_requests.clone());
     let remover =
         Remover::new(shards.clone(), slow_read_pool.clone(), forwarder.clone(), &config.retention, &metrics.retention);
-    let overdue = Arc::new(OverdueShards::new(shards.clone(), config.retention.enforce_expire));
+    let overdue = Arc::new(OverdueShards::new(shards.clone()));
     let dispatcher = Arc::new(Dispatcher {
-        appender: Appender::new(
-            shards.clone(),
-            Arc::clone(write_gate),
-            config.retention.enforce_expire,
-            metrics.clone(),
-        ),
+        appender: Appender::new(shards.clone(), Arc::clone(write_gate), metrics.clone()),
         mark_queues: (0..shards.shard_count()).map(|_| Default::default()).collect(),
         id_service,
         read_pool: ReadPool::start(READER_THREADS, Priority::Normal)?,
@@ -198,6 +193,7 @@ impl Engine {
             initial_members: if storage.identity.joined { Vec::new() } else { vec![config.node] },
             metrics: metrics.clone(),
             cluster_state: cluster_state.clone(),
+            enforced_expire: config.enforced_expire,
             cache_rows_max: (config.channel_cache_rows / usize::from(config.slot_groups.max(1))).max(64),
             tasks: tasks.clone(),
             stop: stop.clone(),

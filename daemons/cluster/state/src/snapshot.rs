@@ -47,6 +47,7 @@ impl GroupKind {
             SysKind::Restores,
             SysKind::RefusedIdMax,
             SysKind::Counts,
+            SysKind::Expiry,
         ] {
             let key = keys::sys(kind, placement.group);
             ranges.push((Cf::Sys, key.to_vec(), keys::prefix_end(&key)));

@@ -234,7 +234,8 @@ pub fn idx_expiry(bucket: Bucket, deadline_ms: i64, channel: ChannelNumber, seq:
     key
 }
 
-/// Key of an empty row which says that [`idx_expiry`] also covers the bucket's messages from before feature level 10.
+/// COMPAT: key of an empty row with which releases 0.6 and 0.7 noted that they had added the bucket's older messages to
+/// [`idx_expiry`]. They did so only with `retention.enforceExpire`.
 pub fn idx_expiry_backfilled(bucket: Bucket) -> [u8; 3] {
     let mut key = [0; 3];
     Writer(&mut key).idx(bucket, IdxKind::ExpiryBackfilled);

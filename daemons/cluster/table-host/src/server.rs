@@ -222,7 +222,7 @@ impl TableHost {
             },
         );
         tracing::info!(epoch = first_epoch, restored, "hosting the node table");
-        let config_fingerprints = context.config().fingerprints();
+        let config_fingerprints = context.config_fingerprints().to_vec();
         let table_tx = watch::channel(Arc::default()).0;
         let state = HostState {
             members,

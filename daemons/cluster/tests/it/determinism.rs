@@ -10,10 +10,10 @@ use wk_cluster_state::apply_metrics::ApplyMetrics;
 use wk_cluster_state::group::GroupPlacement;
 use wk_cluster_state::messages::ChannelStateMachine;
 use wk_cluster_state::messages::command::{
-    BASE_VERSION, CHAT_STATE_VERSION, COUNTS_VERSION, CursorChange, Delete, Edit, EraseReactions, Import,
+    BASE_VERSION, CHAT_STATE_VERSION, CursorChange, Delete, Edit, EraseReactions, Import, NEW_EXPIRY_VERSION,
     RETENTION_VERSION, React, RemoveChannel, TRACK_SENDERS_VERSION, Trim, begin_append, encode_cursors, encode_delete,
     encode_edit, encode_erase_reactions, encode_import, encode_react, encode_record_loss, encode_remove_channel,
-    encode_trims, with_chat_state,
+    encode_trims, with_version,
 };
 use wk_cluster_state::messages::newest_id::NewestIdTracker;
 use wk_cluster_state::metadata::MetadataStateMachine;
@@ -112,7 +112,7 @@ fn channel_command() -> impl Strategy<Value = Bytes> {
     });
     let frame = (0..4_u8, prop::collection::vec(message, 0..4))
         .prop_map(|(channel, messages)| (format!("c{channel}"), messages));
-    let version = prop_oneof![BASE_VERSION..=TRACK_SENDERS_VERSION, CHAT_STATE_VERSION..=COUNTS_VERSION];
+    let version = prop_oneof![BASE_VERSION..=TRACK_SENDERS_VERSION, CHAT_STATE_VERSION..=NEW_EXPIRY_VERSION];
     let append = (version, 0..9_i64, prop::collection::vec(frame, 1..4)).prop_map(|(version, now, list)| {
         let list: Vec<(&str, Vec<TestMessage>)> =
             list.iter().map(|(channel, messages)| (channel.as_str(), messages.clone())).collect();
@@ -231,8 +231,9 @@ fn reaction_command() -> impl Strategy<Value = Bytes> {
 }
 
 fn in_both_versions(command: impl Strategy<Value = Bytes>) -> impl Strategy<Value = Bytes> {
-    (command, 0..9_i64, any::<bool>())
-        .prop_map(|(command, now, is_new)| if is_new { with_chat_state(&command, now * 700) } else { command })
+    (command, 0..9_i64, any::<bool>()).prop_map(|(command, now, is_new)| {
+        if is_new { with_version(CHAT_STATE_VERSION, &command, now * 700) } else { command }
+    })
 }
 
 fn slot_command() -> impl Strategy<Value = Bytes> {
@@ -311,7 +312,7 @@ fn newer_command_version_stops_the_state_machine() {
     let dir = tempfile::tempdir().expect("a folder");
     let db = DataDb::open(dir.path(), &Options::default()).expect("a database");
     let context = ApplyContext { applied_record: Bytes::from_static(b"r"), index: 1, is_replay: false };
-    let entry = Entry { index: 1, term: 1, command: Bytes::from_static(&[COUNTS_VERSION + 1, 1]) };
+    let entry = Entry { index: 1, term: 1, command: Bytes::from_static(&[NEW_EXPIRY_VERSION + 1, 1]) };
     assert!(channel_machine(db.clone()).apply(&context, vec![entry.clone()]).is_err());
     assert!(slot_state_machine(db).apply(&context, vec![entry]).is_err());
 }

@@ -4,6 +4,7 @@
 mod conversation_model;
 mod counts;
 mod edits;
+mod expiry;
 mod harness;
 mod imports;
 mod mentions;

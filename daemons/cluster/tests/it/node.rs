@@ -42,6 +42,7 @@ pub(crate) fn node_config(dir: &Path, slot_groups: u16) -> Config {
         write_buffer_bytes: 64 << 20,
         channel_cache_rows: 1000,
         retention: RetentionSettings::default(),
+        enforced_expire: false,
         scrub: ScrubSettings { interval: Duration::ZERO, bytes_per_s: 0 },
         raft: RaftOptions { threads: threads::thread_count(), ..RaftOptions::default() },
         feature_raise_delay: Duration::ZERO,

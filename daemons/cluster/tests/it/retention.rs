@@ -342,8 +342,7 @@ async fn total_size_limit_removes_only_the_excess() {
 #[tokio::test]
 async fn tombstones_of_expired_messages_are_trimmed() {
     let dir = tempfile::tempdir().unwrap();
-    let retention =
-        RetentionSettings { enforce_expire: true, min_age: Duration::from_millis(600), ..RetentionSettings::default() };
+    let retention = RetentionSettings { min_age: Duration::from_millis(600), ..RetentionSettings::default() };
     let node = Node::open_with(dir.path(), &Config { retention, ..node_config(dir.path(), 1) }).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     // More than one page of the index. Only the last message but one stays.

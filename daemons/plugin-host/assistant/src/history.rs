@@ -224,6 +224,7 @@ impl History {
             "pull_mode": pull as u8,
             "limit": limit,
             "event_summary_mode": "basic",
+            "omit_open_streams": false,
         });
         Ok(self.post::<Page>("/user/messagesync", &request).await?.messages)
     }

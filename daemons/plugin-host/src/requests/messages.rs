@@ -26,7 +26,8 @@ pub(super) struct OutgoingMessage {
     pub(super) channel_id: String,
     pub(super) channel_type: u32,
     pub(super) client_msg_no: String,
-    pub(super) header: plugin_pb::Header,
+    /// `None`: the defaults of `/message/send` apply.
+    pub(super) header: Option<plugin_pb::Header>,
     pub(super) payload: Bytes,
     /// True for the first message of a stream, whose text is added later by events.
     pub(super) is_stream: bool,
@@ -51,12 +52,15 @@ impl OutgoingMessage {
     /// Sends the message like a backend does. Returns its message id. COMPAT: plugins get an id for a refused message,
     /// too.
     pub(super) async fn send(&self, host: &Host) -> Result<i64, RequestError> {
+        let header = self.header.map(|header| {
+            json!({
+                "no_persist": u8::from(header.no_persist),
+                "red_dot": u8::from(header.red_dot),
+                "sync_once": u8::from(header.sync_once),
+            })
+        });
         let request = json!({
-            "header": {
-                "no_persist": u8::from(self.header.no_persist),
-                "red_dot": u8::from(self.header.red_dot),
-                "sync_once": u8::from(self.header.sync_once),
-            },
+            "header": header,
             "client_msg_no": self.client_msg_no,
             "is_stream": u8::from(self.is_stream),
             "from_uid": self.from_uid,
@@ -114,7 +118,7 @@ pub(super) async fn send(host: &Host, request: plugin_pb::SendReq) -> Result<plu
         channel_id: request.channel_id,
         channel_type: request.channel_type,
         client_msg_no: msg_no_or_random(&request.client_msg_no)?,
-        header: request.header.unwrap_or_default(),
+        header: request.header,
         payload: request.payload,
         is_stream: false,
     };

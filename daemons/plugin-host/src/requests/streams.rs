@@ -127,7 +127,7 @@ pub(super) async fn open(
         channel_id: request.channel_id,
         channel_type: request.channel_type,
         client_msg_no: msg_no_or_random(&request.client_msg_no)?,
-        header: request.header.unwrap_or_default(),
+        header: request.header,
         payload: first_payload,
         is_stream: true,
     };

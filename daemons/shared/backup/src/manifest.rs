@@ -45,6 +45,9 @@ pub struct Manifest {
     /// Protections of the data (`wk_config::Config::protections`), whether set by file, environment or flag.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub protections: Vec<String>,
+    /// See `wk_config::ProtectionRecord::enforced_expire`. Up to release 0.7, only the configuration file says that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub enforced_expire: bool,
     /// The node has checked the blocks of all table files. Releases before 0.5 did not.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub verified: bool,

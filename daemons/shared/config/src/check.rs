@@ -322,9 +322,9 @@ fn warn_copied_addresses(config: &Config, warnings: &mut Vec<String>) {
 }
 
 /// Warns if `webhook.offlineAfter` has no effect, or is too long.
-fn warn_offline_after(config: &Config, warnings: &mut Vec<String>) {
-    let Some(after) = config.webhook.offline_after.filter(|time| !time.is_zero()) else { return };
-    if !config.token_auth_on {
+fn warn_offline_after(config: &Config, sources: &KeySources, warnings: &mut Vec<String>) {
+    let Some(after) = config.webhook.offline_delay() else { return };
+    if !config.token_auth_on && sources.contains_key("webhook.offlineafter") {
         warnings.push(
             "no effect: webhook.offlineAfter: without tokenAuthOn, msg.offline lists every receiver at once".into(),
         );
@@ -361,7 +361,7 @@ fn add_warnings(config: &Config, sources: &KeySources, warnings: &mut Vec<String
     if !config.webhook.grpc_addr.is_empty() && !config.webhook.http_addr.is_empty() {
         warnings.push("no effect: webhook.httpAddr: webhook.grpcAddr is set too and gets all events".into());
     }
-    warn_offline_after(config, warnings);
+    warn_offline_after(config, sources, warnings);
     if !config.clients.secret.is_empty() && !config.token_auth_on {
         warnings.push("no effect: clients.secret: without tokenAuthOn, clients log in without a token".into());
     }

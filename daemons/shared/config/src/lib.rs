@@ -25,6 +25,7 @@ mod key_hints;
 mod kubernetes;
 mod load;
 mod machine;
+mod old_release;
 mod paths;
 mod plausibility;
 mod pool_ranges;
@@ -34,6 +35,7 @@ mod protections;
 mod reference;
 mod reload;
 mod relocate;
+mod removed;
 mod runtime;
 mod schema;
 mod secret_file;
@@ -49,9 +51,12 @@ pub use env::Env;
 pub use load::{Inputs, JsonError, LoadedConfig, load, load_file};
 pub use machine::{local_ip_for, machine_ip};
 pub use problem::{ConfigError, Problem, Source};
-pub use protections::{MissingKeys, ProtectionError, ProtectionRecord, ProtectionSettings, check_upgrade};
+pub use protections::{
+    MissingKeys, ProtectionError, ProtectionRecord, ProtectionSettings, check_upgrade, file_enforces_expire,
+};
 pub use reload::{Effect, Reload};
 pub use relocate::relocate;
+pub use removed::removed_keys;
 pub use runtime::{
     RUNTIME_BASE_BYTES_MAX, RuntimeError, assigned_node_id, is_trusted_base, publish_node_id, runtime_bases,
     runtime_dir,

@@ -15,9 +15,9 @@ use crate::schema::Config;
 use crate::section::{Constraint, KeyVisitor, Section, item_number};
 use crate::typos::Typo;
 use crate::unused::is_original_only;
-use crate::value::{HIDDEN, ITEM_TERMINATOR, RawValue, Value, format_human};
+use crate::value::{HIDDEN, ITEM_TERMINATOR, RawValue, Value, core_count, format_human};
 use crate::{check, encoding, paths, secret_file};
-use crate::{plausibility, pool_ranges};
+use crate::{plausibility, pool_ranges, removed};
 
 mod unknown;
 
@@ -53,6 +53,8 @@ pub struct LoadedConfig {
     /// Overridden values, by key in lower case. Each text names the source with the next lower priority and its value:
     /// `wukongim.yaml:1 says /data`. A secret or URL is `***`.
     pub overridden: BTreeMap<String, String>,
+    /// Values of the [removed keys](crate::removed_keys) that were set.
+    pub removed_keys: BTreeMap<String, String>,
 }
 
 /// Reads the file `path`, if it is given, and loads the configuration. A missing file is a problem unless
@@ -119,11 +121,13 @@ pub fn load(inputs: &Inputs<'_>) -> Result<LoadedConfig, ConfigError> {
         inputs.flags.iter().map(|(k, v, f)| (k.to_ascii_lowercase(), (v.clone(), (*f).to_owned()))).collect();
     let mut config = Config::default();
     config.walk(&mut loader);
+    let removed_keys = removed::read(&mut loader, config.webhook.endpoints.len());
     loader.report_unknown(&null_entries, inputs.strict);
     loader.refuse_lost_values(&null_entries);
     let is_from_original = loader.entries.keys().any(|key| is_original_only(key));
     paths::resolve(&mut config, &inputs.env, &loader.sources, is_from_original, &mut loader.warnings);
     pool_ranges::resolve(&mut config.workers, &mut loader.sources, &mut loader.problems, &mut loader.warnings);
+    pool_ranges::set_defaults(&mut config.workers, &loader.sources, core_count());
     check::clear_unused_bad_urls(&mut config, &mut loader.warnings);
     check::check(&config, &loader.sources, &mut loader.problems, &mut loader.warnings);
     // Drop all problems of keys that are treated as not set, such as a duplicate, or a default that conflicts with
@@ -133,7 +137,7 @@ pub fn load(inputs: &Inputs<'_>) -> Result<LoadedConfig, ConfigError> {
         let empty_entries = loader.entries.iter().filter(|(_, entry)| entry.raw.to_text().is_empty());
         let empty_keys = empty_entries.map(|(key, _)| key.clone()).collect();
         let Loader { warnings, sources, overridden, .. } = loader;
-        Ok(LoadedConfig { config, warnings, sources, empty_keys, overridden })
+        Ok(LoadedConfig { config, warnings, sources, empty_keys, overridden, removed_keys })
     } else {
         Err(ConfigError { problems: loader.problems })
     }

@@ -8,6 +8,10 @@ use wk_types::Pool;
 use crate::load::KeySources;
 use crate::problem::{Problem, Source};
 use crate::schema::Workers;
+use crate::value::PoolSize;
+
+/// Largest upper end of a default range. A roll with `--surge` needs as many further slots, and a pool has 64.
+const DEFAULT_SIZE_MAX: u16 = 32;
 
 impl Workers {
     /// Upper end of the range of a pool. `None`: its size is fixed.
@@ -28,11 +32,7 @@ pub(crate) fn resolve(
     problems: &mut Vec<Problem>,
     warnings: &mut Vec<String>,
 ) {
-    for (key, size, min, max) in [
-        ("workers.user", &mut workers.user.0, &mut workers.user_min, &mut workers.user_max),
-        ("workers.channel", &mut workers.channel.0, &mut workers.channel_min, &mut workers.channel_max),
-        ("workers.push", &mut workers.push.0, &mut workers.push_min, &mut workers.push_max),
-    ] {
+    for (key, size, min, max) in pools(workers) {
         let min_key = format!("{key}.min");
         let max_key = format!("{key}.max");
         for (end_key, end) in [(&min_key, &mut *min), (&max_key, &mut *max)] {
@@ -55,6 +55,25 @@ pub(crate) fn resolve(
             problems.push(Problem::new(&max_key, format!("at least the lower end, {size}"), source));
         }
     }
+}
+
+/// Gives each pool without a setting the range from `auto` to half of the cores.
+pub(crate) fn set_defaults(workers: &mut Workers, sources: &KeySources, cores: usize) {
+    for (key, size, _, max) in pools(workers) {
+        if !sources.keys().any(|set| set.starts_with(key)) {
+            *size = PoolSize::for_cores(cores).0;
+            *max = u16::try_from(cores / 2).unwrap_or(u16::MAX).clamp(2, DEFAULT_SIZE_MAX);
+        }
+    }
+}
+
+/// Key, size, lower end and upper end of each pool.
+fn pools(workers: &mut Workers) -> [(&'static str, &mut u16, &mut u16, &mut u16); 3] {
+    [
+        ("workers.user", &mut workers.user.0, &mut workers.user_min, &mut workers.user_max),
+        ("workers.channel", &mut workers.channel.0, &mut workers.channel_min, &mut workers.channel_max),
+        ("workers.push", &mut workers.push.0, &mut workers.push_min, &mut workers.push_max),
+    ]
 }
 
 fn priority(source: Option<&Source>) -> u8 {
@@ -91,6 +110,19 @@ mod tests {
         assert_eq!(range("3", &[("WK_WORKERS_PUSH_MAX", "6")]), (3, Some(6)));
         assert_eq!(range("{min: 2, max: 8}", &[("WK_WORKERS_PUSH_MIN", "4")]), (4, Some(8)));
         assert_eq!(range("{min: 2, max: 8}", &[("WK_WORKERS_PUSH", "5")]), (5, None));
+    }
+
+    #[test]
+    fn pool_without_a_setting_gets_a_range_that_suits_the_cores() {
+        let sources = KeySources::from([("workers.user".into(), Source::Default)]);
+        for (cores, min, max) in [(1, 1, 2), (8, 1, 4), (32, 4, 16), (256, 4, 32)] {
+            let mut workers = Workers::default();
+            set_defaults(&mut workers, &sources, cores);
+            assert_eq!((workers.push.0, workers.max(Pool::Push)), (min, Some(max)));
+            assert_eq!((workers.user.0, workers.max(Pool::User)), (1, None));
+        }
+        assert_eq!(range("1", &[]), (1, None));
+        assert!(range("", &[]).1.is_some());
     }
 
     #[test]

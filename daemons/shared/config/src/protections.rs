@@ -17,6 +17,7 @@ use crate::env::env_var_name;
 use crate::load::LoadedConfig;
 use crate::schema::Config;
 
+pub use file::file_enforces_expire;
 pub use old_supervisor::check_upgrade;
 
 const TOKENS: &str = "tokenAuthOn: true";
@@ -93,6 +94,10 @@ pub struct ProtectionRecord {
     /// The data are of release 0.7 or older, and have not passed the gate.
     #[prost(bool, tag = "2")]
     pub awaits_gate: bool,
+    /// The node ran release 0.7 with `retention.enforceExpire`. Only then do the messages expire that were stored below
+    /// feature level 12.
+    #[prost(bool, tag = "3")]
+    pub enforced_expire: bool,
 }
 
 /// The data must not be served with this configuration.
@@ -156,13 +161,13 @@ impl ProtectionSettings {
 impl ProtectionRecord {
     /// Returns the record of data that are served with this configuration.
     pub fn for_config(config: &Config) -> Self {
-        Self { protections: config.protections(), awaits_gate: false }
+        Self { protections: config.protections(), ..Self::default() }
     }
 
     /// Returns the record of a backup that this release has made, such as `0.7.0`.
     pub fn for_backup(release: &str, protections: Vec<String>) -> Self {
         let minor = release.strip_prefix("0.").and_then(|rest| rest.split('.').next()?.parse::<u32>().ok());
-        Self { protections, awaits_gate: minor.is_some_and(|minor| minor <= 7) }
+        Self { protections, awaits_gate: minor.is_some_and(|minor| minor <= 7), ..Self::default() }
     }
 
     /// Checks that the data in `data_dir`, which have this record, may be served with these settings.

@@ -288,10 +288,6 @@ section! {
         subscriber_compress_of_count: u32 = 0, "subscriberCompressOfCount", 0..=u32::MAX => restart(ALL);
         /// The node ends a stream that has had no event for this long, so that phones get its text; 0: never.
         stream_timeout: Duration = secs(600), "streamTimeout", secs(0)..=hours(24) => restart(ALL);
-        /// Default of `omit_open_streams` in the backend API. True: histories and conversations leave out messages
-        /// whose text is still being streamed. The SDKs for phones need this, because they keep the first version of a
-        /// message, which is empty.
-        omit_open_streams: bool = false, "omitOpenStreams" => restart(ALL);
         /// True: members may react in a channel in which only an allow list may write, such as one for announcements.
         /// Bans and deny lists still apply.
         members_may_react: bool = false, "membersMayReact" => restart(ALL);
@@ -305,9 +301,6 @@ section! {
         on: bool = true, "on" => restart(ALL);
         /// Number of conversations after which a list is cut. Pinned ones are never cut.
         user_max_count: u32 = 1000, "userMaxCount" => restart(ALL);
-        /// True: a sync with `version` returns every change of state, and only messages with `red_dot` are unread.
-        /// Recommended for apps.
-        exact: bool = false, "exact" => restart(API | CHANNEL);
     }
 }
 

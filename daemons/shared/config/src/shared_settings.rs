@@ -8,12 +8,13 @@ use wk_types::hash::{fnv1a64, mix};
 
 use crate::events::{DEFAULT_EVENTS, MSG_UPDATED};
 use crate::load::LoadedConfig;
+use crate::old_release;
 use crate::schema::{BeforeSend, Config};
 use crate::value::ITEM_TERMINATOR;
 
 /// Keys and whole sections that affect clients and backends.
-/// Nodes of different releases compare them by index, so add new entries at the end and never remove one. A new
-/// key inside one of these sections would change its fingerprint, and must be left out.
+/// Nodes of different releases compare them by index, so add new entries at the end, and keep those of removed keys. A
+/// new key inside one of these sections would change its fingerprint, and must be left out.
 const SHARED_KEYS: [&str; 63] = [
     "tokenAuthOn",
     "managerToken",
@@ -83,32 +84,22 @@ const SHARED_KEYS: [&str; 63] = [
 /// Default of `webhook.replayFor` when `webhook.endpoints` is not empty.
 const REPLAY_FOR_DEFAULT: Duration = Duration::from_secs(3600);
 
-impl Config {
+impl LoadedConfig {
     /// Returns a *fingerprint* for each setting that must be equal on all nodes: a one-byte hash of its value, or 0 for
-    /// its baseline, which is mostly the default. See [`differing_settings`].
+    /// its default. See [`differing_settings`].
     ///
     /// A fingerprint has only one byte because values may be secrets: one in 255 wrong guesses has the same
     /// fingerprint, so a fingerprint cannot confirm a guess. The cost is that two different values look equal in one of
-    /// 255 cases. A difference from the baseline is always detected.
+    /// 255 cases. A difference from the default is always detected.
+    ///
+    /// UNTIL 0.9: the list begins with the fingerprints for nodes of 0.7, which have other keys and defaults.
     pub fn fingerprints(&self) -> Vec<u8> {
-        let mut actual = self.normalized().to_map();
-        actual.retain(|path, value| {
-            // A default is left out, so that the endpoints equal those of a release without the key.
-            let is_ignored = path.ends_with(".concurrency") || path.ends_with(".mutedUids") && value == "false";
-            !(path.starts_with("webhook.endpoints.") && is_ignored)
-        });
-        let defaults = Self::fingerprint_baseline().normalized().to_map();
-        SHARED_KEYS.iter().map(|key| fingerprint(&values_under(&actual, key), &values_under(&defaults, key))).collect()
+        let current = hash_values(&compared_values(&self.config), &compared_values(&Config::default()));
+        [self.old_fingerprints(), current].concat()
     }
+}
 
-    /// Returns the values that have the fingerprint 0. Nodes of different releases compare fingerprints, so these
-    /// values stay when a default changes.
-    fn fingerprint_baseline() -> Self {
-        let mut config = Self { token_auth_on: false, ..Self::default() };
-        config.customer_service.visitors_on = true;
-        config
-    }
-
+impl Config {
     /// Returns an equivalent configuration in a normal form.
     fn normalized(&self) -> Self {
         let mut config = self.clone();
@@ -141,31 +132,31 @@ impl Config {
     }
 }
 
-impl LoadedConfig {
-    /// Returns an equivalent configuration, whose fingerprints equal those of release 0.7 for the same sources.
-    ///
-    /// UNTIL 0.9: without tokens, `customerService.visitorsOn` has no effect and need not be written, but 0.7 compares
-    /// its former default.
-    pub fn comparable_config(&self) -> Config {
-        let mut config = self.config.clone();
-        if !config.token_auth_on && !self.sources.contains_key("customerservice.visitorson") {
-            config.customer_service.visitors_on = true;
-        }
-        config
-    }
+/// Returns the keys with their values, in a normal form.
+pub(crate) fn compared_values(config: &Config) -> BTreeMap<String, String> {
+    let mut values = config.normalized().to_map();
+    values.retain(|path, _| !(path.starts_with("webhook.endpoints.") && path.ends_with(".concurrency")));
+    values
 }
 
-/// Returns 0 for the baseline, and else a hash from 1 to 255.
+/// Returns the fingerprint of each shared key.
+pub(crate) fn hash_values(values: &BTreeMap<String, String>, defaults: &BTreeMap<String, String>) -> Vec<u8> {
+    SHARED_KEYS.iter().map(|key| fingerprint(&values_under(values, key), &values_under(defaults, key))).collect()
+}
+
+/// Returns 0 for the default, and else a hash from 1 to 255.
 fn fingerprint(text: &str, default: &str) -> u8 {
     if text == default { 0 } else { u8::try_from(mix(fnv1a64(text.as_bytes())) % 255 + 1).unwrap_or(u8::MAX) }
 }
 
-/// Returns the settings in which two nodes differ, by their [fingerprints](Config::fingerprints). Settings that one of
-/// the releases does not know are ignored.
+/// Returns the settings in which two nodes differ, by their [fingerprints](LoadedConfig::fingerprints). Settings that
+/// one of the releases does not know are ignored.
 pub fn differing_settings(left: &[u8], right: &[u8]) -> Vec<&'static str> {
+    let has_current_part = left.len().min(right.len()) > old_release::FINGERPRINT_COUNT;
+    let skipped = if has_current_part { old_release::FINGERPRINT_COUNT } else { 0 };
     SHARED_KEYS
         .into_iter()
-        .zip(left.iter().zip(right))
+        .zip(left.iter().zip(right).skip(skipped))
         .filter(|(_, (left, right))| left != right)
         .map(|(key, _)| key)
         .collect()
@@ -204,8 +195,7 @@ mod tests {
     use crate::{Inputs, load};
 
     fn fingerprints(text: &str) -> Vec<u8> {
-        let loaded = load(&Inputs { file: Some(("wukongim.yaml", text)), ..Inputs::default() }).unwrap();
-        loaded.comparable_config().fingerprints()
+        load(&Inputs { file: Some(("wukongim.yaml", text)), ..Inputs::default() }).unwrap().fingerprints()
     }
 
     #[test]
@@ -229,26 +219,9 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_keep_the_fingerprint_of_release_0_5() {
-        let text = "tokenAuthOn: false\n\
-            webhook: {endpoints: [{name: a, url: 'http://a', batch: true}, {name: b, url: 'http://b'}]}";
-        let mut released = vec![0; 55];
-        released[24] = 91;
-        assert_eq!(fingerprints(text)[..55], released);
-        assert_eq!(fingerprints(&text.replace("name: b", "name: b, concurrency: 400"))[..55], released);
-        assert_ne!(fingerprints(&text.replace("name: b", "name: b, mutedUids: true"))[..55], released);
-    }
-
-    #[test]
-    fn tokens_and_visitors_keep_the_fingerprints_of_release_0_7() {
-        let is_baseline = |text: &str| {
-            let fingerprints = fingerprints(text);
-            [fingerprints[0], fingerprints[9]].map(|fingerprint| fingerprint == 0)
-        };
-        assert_eq!(fingerprints("tokenAuthOn: false"), vec![0; SHARED_KEYS.len()]);
-        assert_eq!(is_baseline("tokenAuthOn: true\ncustomerService: {visitorsOn: true}"), [false, true]);
-        assert_eq!(is_baseline("tokenAuthOn: false\ncustomerService: {visitorsOn: false}"), [true, false]);
-        assert_eq!(is_baseline(""), [false, false]);
+    fn zero_differs_from_a_default() {
+        let never = fingerprints("webhook: {offlineAfter: 0}\ncluster: {replaceAfter: 0}");
+        assert_eq!(differing_settings(&never, &fingerprints("")), ["webhook.offlineAfter", "cluster.replaceAfter"]);
     }
 
     #[test]
@@ -273,6 +246,11 @@ mod tests {
                 "webhook: {endpoints: [{name: b, url: 'http://b'}, {name: a, url: 'http://a'}]}",
             ),
             ("customerService: {visitorsOn: false}\nretention: {maxAge: 0, maxCount: 0}", ""),
+            ("conversation: {exact: true}\nwebhook: {offlineAfter: 10s}\ncluster: {replaceAfter: 10m}", ""),
+            (
+                "webhook: {endpoints: [{name: a, url: 'http://a', concurrency: 400, mutedUids: true}]}",
+                "webhook: {endpoints: [{name: a, url: 'http://a'}]}",
+            ),
             ("hooks: {beforeSend: {timeout: 2s}}\nplugin: {order: DESC}", ""),
         ] {
             assert_eq!(
@@ -289,7 +267,8 @@ mod tests {
 
     #[test]
     fn shared_keys_exist_in_the_schema() {
-        let all_keys: BTreeMap<String, String> = Config::all_keys().map(|key| (key, "x".to_owned())).collect();
+        let all_keys: BTreeMap<String, String> =
+            Config::all_keys().chain(crate::removed_keys().map(str::to_owned)).map(|key| (key, "x".into())).collect();
         assert!(SHARED_KEYS.iter().all(|key| !values_under(&all_keys, key).is_empty()));
     }
 }

@@ -20,6 +20,7 @@ pub use log_level::LogLevel;
 pub use network::{Network, ParseNetworkError};
 pub use node_id::NodeIdSetting;
 pub use pool_size::PoolSize;
+pub(crate) use pool_size::core_count;
 pub use secret::Secret;
 pub use secret_url::SecretUrl;
 
@@ -128,7 +129,6 @@ impl_value! {
     Restart: "always, on-failure or never", Restart::parse, |r| r.name().into();
     Orphans: "adopt or kill", Orphans::parse, |o| o.name().into();
     crate::JsonRpcDialect: "v2 or v3", crate::JsonRpcDialect::parse, |dialect| dialect.name().into();
-    crate::OnSendTimeout: "wait or refuse", crate::OnSendTimeout::parse, |mode| mode.name().into();
     crate::Reactor: "auto, io_uring or epoll", |t| crate::Reactor::parse(&t.replace('-', "_")), |r| r.name().into();
     crate::PluginOrder: "desc or legacy", crate::PluginOrder::parse, |o| o.name().into();
     crate::Language: "en or zh", |t| crate::Language::parse(t.get(..2).unwrap_or(t)), |l| l.name().into();
@@ -233,7 +233,7 @@ impl ListItem for u8 {
     }
 }
 
-fn parse_bool(text: &str) -> Option<bool> {
+pub(crate) fn parse_bool(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "1" | "t" | "yes" | "on" => Some(true),
         "false" | "0" | "f" | "no" | "off" => Some(false),

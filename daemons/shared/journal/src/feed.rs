@@ -214,7 +214,7 @@ impl Feed {
                 .channel
                 .as_ref()
                 .is_some_and(|channel| self.blocked_channels.iter().any(|blocked| *blocked.channel == *channel));
-            let entry_epoch = self.entry_epoch(entry, epoch);
+            let entry_epoch = refresh::entry_epoch(entry, epoch);
             self.queue.push(entry.index, messages.unwrap_or_default(), is_blocked, entry_epoch);
         }
         self.adjust_pending(to_i64(self.queue.message_count() - count_before));

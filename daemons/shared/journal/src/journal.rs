@@ -26,11 +26,6 @@ pub trait Journal: Send + Sync + 'static {
         Ok(vec![pb::CurrentMessage::default(); copies.len()])
     }
 
-    /// True when the cluster deletes expired messages.
-    fn enforces_expiry(&self) -> bool {
-        false
-    }
-
     /// System time. Unit: ms since 1970.
     fn now_ms(&self) -> i64 {
         unix_ms()
@@ -74,10 +69,6 @@ impl Journal for ClusterDataClient {
 
     async fn current_versions(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::CurrentMessage>, CallError> {
         self.current_versions(copies).await
-    }
-
-    fn enforces_expiry(&self) -> bool {
-        self.enforces_expiry()
     }
 
     fn is_disk_low(&self) -> bool {

@@ -71,6 +71,7 @@ pub(crate) struct Inner {
     incarnation: Incarnation,
     generation: u64,
     config: Arc<Config>,
+    config_fingerprints: Vec<u8>,
     runtime_dir: std::path::PathBuf,
     slots: Vec<u16>,
     is_supervised: bool,
@@ -127,6 +128,7 @@ impl Context {
                 incarnation: launch.incarnation,
                 generation: launch.generation,
                 config: Arc::clone(&launch.config),
+                config_fingerprints: launch.config_fingerprints.clone(),
                 runtime_dir: launch.runtime_dir.clone(),
                 slots: launch.slots.clone(),
                 is_supervised: launch.supervised,
@@ -185,6 +187,11 @@ impl Context {
     /// Resolved configuration. It does not change while the process runs.
     pub fn config(&self) -> &Arc<Config> {
         &self.inner.config
+    }
+
+    /// See [`Launch::config_fingerprints`].
+    pub fn config_fingerprints(&self) -> &[u8] {
+        &self.inner.config_fingerprints
     }
 
     /// Slots of the pool at the start of this process. The node table has the current ones.

@@ -113,6 +113,8 @@ pub struct Launch {
     pub slots: Vec<u16>,
     /// Resolved configuration.
     pub config: Arc<Config>,
+    /// See [`LoadedConfig::fingerprints`]. Empty unless this process has loaded the configuration itself.
+    pub config_fingerprints: Vec<u8>,
     /// Runtime folder of the node.
     pub runtime_dir: PathBuf,
     /// Inherited descriptors that were not taken yet.
@@ -168,6 +170,7 @@ impl Launch {
             incarnation: random_nonzero(),
             slots: vec![instance.slot],
             config,
+            config_fingerprints: Vec::new(),
             runtime_dir: dir.to_owned(),
             fds,
             reexec_state: Arc::default(),
@@ -217,6 +220,7 @@ impl Launch {
             incarnation,
             slots,
             config,
+            config_fingerprints: Vec::new(),
             runtime_dir,
             fds,
             reexec_state,
@@ -239,17 +243,20 @@ impl Launch {
         ProtectionRecord::read(&data_dir)
             .and_then(|record| record.check(&loaded.protection_settings(), &data_dir))
             .map_err(|err| LaunchError::Protections(err.into()))?;
+        let enforced_expire = loaded.enforced_expire();
         // The cluster daemon creates the data, and the api reads each protection that a missing key can drop.
         if matches!(daemon, Daemon::Cluster | Daemon::Api)
             && !args.check_config
-            && let Err(err) = ProtectionRecord::for_config(&loaded.config).write(&data_dir)
+            && let Err(err) =
+                (ProtectionRecord { enforced_expire, ..ProtectionRecord::for_config(&loaded.config) }).write(&data_dir)
         {
             loaded.warnings.push(format!("the protections of the data were not recorded: {err}"));
         }
         loaded.config.resolve_node_id(&dir);
         create_private_dir(&dir)?;
-        let mut launch =
-            Self::in_dir(InstanceName { daemon, slot: args.slot }, Arc::new(loaded.comparable_config()), &dir)?;
+        let config_fingerprints = loaded.fingerprints();
+        let mut launch = Self::in_dir(InstanceName { daemon, slot: args.slot }, Arc::new(loaded.config), &dir)?;
+        launch.config_fingerprints = config_fingerprints;
         launch.is_systemd_native = true;
         launch.last_exit = LastExit::take(&dir, launch.instance);
         launch.warnings = loaded.warnings;

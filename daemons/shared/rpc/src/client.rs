@@ -9,7 +9,7 @@
 //! Not included: retries other than [`Retry::ByClient`], delays to collect batches, and an order between calls. A
 //! caller that needs at most one append in flight for each channel has to ensure that itself.
 
-pub use calls::{lookup_results, read_all_events};
+pub use calls::{CURRENT_RECEIVERS_MAX, lookup_results, read_all_events};
 pub use clock::ClusterClock;
 
 mod calls;
@@ -136,8 +136,6 @@ struct Shared {
     feature_level: AtomicU32,
     /// See [`ClusterDataClient::is_disk_low`].
     disk_low: AtomicBool,
-    /// See [`ClusterDataClient::enforces_expiry`].
-    enforces_expiry: AtomicBool,
     /// See [`ClusterDataClient::content_epoch`].
     content_epoch: AtomicU64,
     /// See [`ClusterDataClient::last_change_ms`].
@@ -166,7 +164,6 @@ impl ClusterDataClient {
             connected: watch::channel(false).0,
             feature_level: AtomicU32::new(0),
             disk_low: AtomicBool::new(false),
-            enforces_expiry: AtomicBool::new(false),
             content_epoch: AtomicU64::new(0),
             last_change_ms: AtomicI64::new(0),
             clock_correction_ms: AtomicI64::new(0),
@@ -199,7 +196,7 @@ impl ClusterDataClient {
             Timeout::OrFailover(timeout) if self.table.get().cluster_node_id().0 != 0 => timeout.max(FAILOVER_DEADLINE),
             Timeout::OrFailover(timeout) | Timeout::Fixed(timeout) => timeout,
         };
-        if self.enforces_expiry() && ExpiryWait::of(&op) == Some(ExpiryWait::Read) {
+        if ExpiryWait::of(&op) == Some(ExpiryWait::Read) {
             timeout += ExpiryWait::Read.limit();
         }
         if policy.retry == Retry::ByClient {
@@ -281,11 +278,6 @@ impl ClusterDataClient {
     /// the oldest events for backends must be dropped.
     pub fn is_disk_low(&self) -> bool {
         self.shared.disk_low.load(Ordering::Relaxed)
-    }
-
-    /// True when the cluster daemon deletes expired messages. False before the first stream is open.
-    pub fn enforces_expiry(&self) -> bool {
-        self.shared.enforces_expiry.load(Ordering::Relaxed)
     }
 
     /// Returns a counter that increases with each restore of a backup, which may bring back older texts of messages. 0:

@@ -11,7 +11,6 @@ mod invariant;
 mod log;
 mod merge;
 mod metrics;
-mod needed_key;
 mod panic;
 mod process;
 mod rate_limit;
@@ -24,7 +23,6 @@ pub use merge::{daemon_labels, merge_metrics};
 pub use metrics::{
     CounterGrid, CounterVec, GaugeVec, Grid, HistogramGrid, HistogramVec, LATENCY_BUCKETS_S, Label, Metrics,
 };
-pub use needed_key::NeededKey;
 pub use panic::{log_caught_panic, log_fatal_panic};
 pub use prometheus::local::LocalHistogram;
 pub use prometheus::{Histogram, IntCounter, IntGauge, IntGaugeVec};

@@ -9,7 +9,7 @@ use prometheus::{
     IntGaugeVec, Opts, Registry, TextEncoder,
 };
 
-use crate::{damaged, invariant, needed_key, process};
+use crate::{damaged, invariant, process};
 
 /// Buckets for latencies inside a node. Unit: s; 100 µs to 10 s.
 pub const LATENCY_BUCKETS_S: &[f64] =
@@ -26,7 +26,6 @@ impl Default for Metrics {
         let metrics = Self { registry: Arc::default() };
         metrics.register(IntCounterVec::clone(&damaged::COUNTERS));
         metrics.register(IntCounter::clone(&invariant::COUNTER));
-        metrics.register(IntCounterVec::clone(&needed_key::COUNTERS));
         metrics
     }
 }

@@ -40,6 +40,14 @@ pub(crate) fn client_builder() -> reqwest::ClientBuilder {
     reqwest::Client::builder().timeout(crate::TEST_TIMEOUT)
 }
 
+/// A response of `/conversation/sync` without the `version` of its conversations, which is the time of the request.
+pub fn without_versions(mut conversations: Value) -> Value {
+    for conversation in conversations.as_array_mut().into_iter().flatten() {
+        conversation["version"].take();
+    }
+    conversations
+}
+
 impl Api {
     /// Creates a client for `http://host:port`.
     ///
@@ -197,6 +205,15 @@ impl Api {
     /// See [`Api::post_ok`].
     pub async fn history(&self, login_uid: &str, channel_id: &str, channel_type: u8) -> anyhow::Result<Vec<Value>> {
         self.history_from(login_uid, (channel_id, channel_type), 1).await
+    }
+
+    /// Like [`Api::post_ok`], for a response that is compared with a later one: see [`without_versions`].
+    ///
+    /// # Errors
+    /// See [`Api::post_ok`].
+    pub async fn post_for_comparison(&self, path: &str, body: &Value) -> anyhow::Result<Value> {
+        let response = self.post_ok(path, body).await?;
+        Ok(if path == "/conversation/sync" { without_versions(response) } else { response })
     }
 
     /// Like [`Api::history`], from the sequence `first_seq` on.

@@ -95,22 +95,22 @@ impl ConversationModel {
         });
     }
 
-    /// Adds a member, or adds it again. Older messages count as read. A new member's deleted conversation is shown
-    /// again. Returns whether the member is new.
+    /// Adds a member. Older messages count as read, and a deleted conversation is shown again. Returns false, and
+    /// changes nothing, if the user is a member already.
     pub fn join(&mut self, uid: &str, channel: &ChannelKey) -> bool {
         let last_seq = self.last_seq(channel);
         let last_command_seq = self.last_seq(&Self::command_channel(channel));
         let state = self.states.entry((uid.to_owned(), channel.clone())).or_default();
+        if std::mem::replace(&mut state.is_member, true) {
+            return false;
+        }
         state.has_conversation = true;
         state.read_seq = state.read_seq.max(last_seq);
-        let is_new = !std::mem::replace(&mut state.is_member, true);
-        if is_new {
-            state.deleted_seq = 0;
-        }
+        state.deleted_seq = 0;
         if !state.receives_commands {
             (state.receives_commands, state.acked_command_seq) = (true, last_command_seq);
         }
-        is_new
+        true
     }
 
     /// Removes a member, who still gets the commands from before.
@@ -121,10 +121,20 @@ impl ConversationModel {
         }
     }
 
-    /// Marks all except the last `unread` messages as read. Read messages never become unread again.
+    /// Marks all except the last `unread` messages as read.
     pub fn set_unread(&mut self, uid: &str, channel: &ChannelKey, unread: u32) {
-        let last_seq = self.last_seq(channel);
-        let read_seq = if unread > last_seq { last_seq.saturating_sub(1) } else { last_seq - unread };
+        let messages = self.messages.get(channel).into_iter().flatten();
+        let seqs: Vec<u32> =
+            (1..).zip(messages).filter(|(_, message)| !message.is_deleted).map(|(seq, _)| seq).collect();
+        let read_seq = match (unread as usize).checked_sub(1) {
+            None => self.last_seq(channel),
+            Some(newer_count) => seqs.iter().nth_back(newer_count).map_or(0, |seq| seq - 1),
+        };
+        self.read_to(uid, channel, read_seq);
+    }
+
+    /// Marks the messages up to a sequence as read. Read messages never become unread again.
+    pub fn read_to(&mut self, uid: &str, channel: &ChannelKey, read_seq: u32) {
         let current_read_seq = self.states.get(&(uid.to_owned(), channel.clone())).map_or(0, |state| state.read_seq);
         let is_member = self.states.get(&(uid.to_owned(), channel.clone())).is_some_and(|state| state.is_member);
         if read_seq > current_read_seq && (is_member || channel.kind == ChannelType::PERSON) {

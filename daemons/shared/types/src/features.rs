@@ -25,10 +25,12 @@ pub const LEVEL_RECOVERY: u32 = 9;
 pub const LEVEL_CHAT_STATE: u32 = 10;
 /// The index for unread counts, and the totals of reactions.
 pub const LEVEL_COUNTS: u32 = 11;
+/// Expiry of every new message with `expire`.
+pub const LEVEL_EXPIRY: u32 = 12;
 /// Newest level that this release knows.
-pub const LEVEL_NEWEST: u32 = LEVEL_COUNTS;
+pub const LEVEL_NEWEST: u32 = LEVEL_EXPIRY;
 /// Highest level that a cluster of one node enables automatically.
-pub const LEVEL_SINGLE_NODE_AUTO: u32 = LEVEL_COUNTS;
+pub const LEVEL_SINGLE_NODE_AUTO: u32 = LEVEL_EXPIRY;
 
 /// Converts a level to the number that the cluster daemon sends in replies. That number is the level minus 1, because
 /// replies of the first release lack the field, so it reads as 0. Only this function and [`from_wire_level`] use this

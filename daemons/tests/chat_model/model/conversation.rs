@@ -1,6 +1,6 @@
 //! Positions of one user in one chat.
 
-use super::{Log, Mode};
+use super::Log;
 use crate::steps::{Badge, ConversationChange, User};
 
 #[derive(Clone, Copy, Default)]
@@ -15,8 +15,8 @@ pub(super) struct Conversation {
 }
 
 impl Conversation {
-    pub(super) fn unread(&self, log: &Log, mode: Mode) -> usize {
-        counted_seqs(log, mode, self.floor()).count()
+    pub(super) fn unread(&self, log: &Log) -> usize {
+        counted_seqs(log, self.floor()).count()
     }
 
     pub(super) fn first_mention(&self, log: &Log, user: User) -> Option<usize> {
@@ -38,18 +38,14 @@ impl Conversation {
         self.receipt_seq = seq;
     }
 
-    pub(super) fn apply(&mut self, change: ConversationChange, log: &Log, mode: Mode) {
+    pub(super) fn apply(&mut self, change: ConversationChange, log: &Log) {
         use ConversationChange::{ClearUnread, Delete, MarkUnread, ReadAllBut, SetUnread};
-        match (change, mode) {
-            (Delete, _) => self.deleted_seq = log.last_seq,
-            (ClearUnread | SetUnread(0) | MarkUnread(0), _) => self.read_to(log.last_seq),
-            (ReadAllBut(count), _) => self.read_to(log.last_seq.saturating_sub(count)),
-            // Deleted messages count here. A count above the number of messages leaves one.
-            (SetUnread(count) | MarkUnread(count), Mode::Default) => {
-                self.read_to(log.last_seq.checked_sub(count).unwrap_or(log.last_seq.saturating_sub(1)));
-            }
-            (SetUnread(count) | MarkUnread(count), Mode::Exact) => {
-                let seq = counted_seqs(log, mode, 0).nth(count - 1).map_or(log.cleared_seq, |seq| seq - 1);
+        match change {
+            Delete => self.deleted_seq = log.last_seq,
+            ClearUnread | SetUnread(0) | MarkUnread(0) => self.read_to(log.last_seq),
+            ReadAllBut(count) => self.read_to(log.last_seq.saturating_sub(count)),
+            SetUnread(count) | MarkUnread(count) => {
+                let seq = counted_seqs(log, 0).nth(count - 1).map_or(log.cleared_seq, |seq| seq - 1);
                 if change == MarkUnread(count) && seq < self.read_seq.max(self.written_seq) {
                     self.read_seq = seq;
                     self.written_seq = 0;
@@ -62,7 +58,7 @@ impl Conversation {
 }
 
 /// Sequences above `floor` that can count as unread, newest first.
-fn counted_seqs(log: &Log, mode: Mode, floor: usize) -> impl Iterator<Item = usize> {
+fn counted_seqs(log: &Log, floor: usize) -> impl Iterator<Item = usize> {
     let messages = log.messages.iter().rev().take_while(move |message| message.seq > floor);
-    messages.filter(move |message| mode == Mode::Default || message.badge == Badge::RedDot).map(|message| message.seq)
+    messages.filter(|message| message.badge == Badge::RedDot).map(|message| message.seq)
 }

@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::RangeBounds;
 
+use super::Model;
 use super::conversation::Conversation;
-use super::{Mode, Model};
 use crate::steps::{Filter, Side, Target, User};
 
 /// `msg_count` of all requests.
@@ -59,7 +59,7 @@ impl Model {
     fn entry(&self, side: Side, after_seq: usize) -> Entry {
         let conversation = self.conversation_or_new(side);
         Entry {
-            unread: conversation.unread(self.log(side), self.mode),
+            unread: conversation.unread(self.log(side)),
             mention_seq: conversation.first_mention(self.log(side), side.0),
             recents: self.recents(side, after_seq + 1..),
         }
@@ -80,7 +80,7 @@ impl Model {
         let mut list = self.list_above(user, |_, conversation| if only_unread { conversation.read_seq } else { 0 });
         list.retain(|target, entry| match filter {
             Filter::All => true,
-            Filter::OnlyUnread => self.mode == Mode::Default || entry.unread > 0,
+            Filter::OnlyUnread => entry.unread > 0,
             Filter::WithoutGroups => !target.is_group(),
         });
         list
@@ -98,11 +98,6 @@ impl Model {
                 list.remove(&target);
             }
         }
-    }
-
-    /// `/conversation/sync` with a version and the sequences of `known`, without `conversation.exact`.
-    pub(crate) fn new_messages(&self, user: User, known: &ChatList) -> ChatList {
-        self.list_above(user, |target, conversation| known.get(&target).map_or(conversation.read_seq, Entry::last_seq))
     }
 
     pub(crate) fn order(&self, user: User, list: &ChatList) -> Vec<Target> {

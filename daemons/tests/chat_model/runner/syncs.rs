@@ -7,7 +7,7 @@ use super::Runner;
 use super::lists::{compare_lists, to_list};
 use crate::device::{Device, Element};
 use crate::mismatch::compare;
-use crate::model::{ChatList, Entry, Mode};
+use crate::model::{ChatList, Entry};
 use crate::steps::{Filter, Level, Paging, Port, Side, User};
 
 /// Incremental syncs overlap by 5 s, which would hide every fault in a short run. All processes have the same clock
@@ -24,7 +24,7 @@ enum Progress {
 }
 
 impl Runner<'_> {
-    /// Applies the live messages and a sync to the device. With `conversation.exact`, checks the central property.
+    /// Applies the live messages and a sync to the device, and checks the central property.
     pub(super) async fn sync_device(
         &mut self,
         user: User,
@@ -67,17 +67,13 @@ impl Runner<'_> {
                 break;
             }
         }
-        if self.nodes.mode == Mode::Exact {
-            compare_lists("list after a sync", (user, device.version), &device.chats, &self.model.previews(user))?;
-        }
-        Ok(())
+        compare_lists("list after a sync", (user, device.version), &device.chats, &self.model.previews(user))
     }
 
     /// Sends one request, or one for each page. Checks the response, and applies it.
     async fn sync_once(&self, user: User, port: Port, paging: Paging, device: &mut Device) -> anyhow::Result<Progress> {
-        let is_exact = self.nodes.mode == Mode::Exact;
         // Such a first sync reports no removals, so it replaces the list.
-        if device.version == 0 && (!is_exact || paging == Paging::Pages) {
+        if device.version == 0 && paging == Paging::Pages {
             device.chats.clear();
         }
         let before = device.clone();
@@ -85,8 +81,6 @@ impl Runner<'_> {
         let elements = &response.elements;
         if before.version == 0 && before.chats.is_empty() {
             self.compare_fresh_list(user, Filter::All, &response)?;
-        } else if !is_exact {
-            compare_lists("new messages", user, &to_list(elements), &self.model.new_messages(user, &before.chats))?;
         }
         for element in elements {
             if let Some(removed) = element.removed.as_deref() {
@@ -99,20 +93,17 @@ impl Runner<'_> {
         if !response.is_cut && device.version > before.version {
             device.version += VERSION_OFFSET_NS;
         }
-        if is_exact {
-            self.check_limit(user, &before, elements)?;
-            let mut expected = self.model.previews(user);
-            if response.is_cut {
-                self.nodes.count(if before.version == 0 { "cut first syncs" } else { "cut incremental syncs" });
-                expected.retain(|target, _| {
-                    self.is_exempt(Side(user, *target), &before) || device.chats.contains_key(target)
-                });
-                if before.version > 0 {
-                    compare("version of a cut response", (user, elements), device.version, before.version)?;
-                }
+        self.check_limit(user, &before, elements)?;
+        let mut expected = self.model.previews(user);
+        if response.is_cut {
+            self.nodes.count(if before.version == 0 { "cut first syncs" } else { "cut incremental syncs" });
+            expected
+                .retain(|target, _| self.is_exempt(Side(user, *target), &before) || device.chats.contains_key(target));
+            if before.version > 0 {
+                compare("version of a cut response", (user, elements), device.version, before.version)?;
             }
-            compare_lists("list after a response", (user, &before, elements), &device.chats, &expected)?;
         }
+        compare_lists("list after a response", (user, &before, elements), &device.chats, &expected)?;
         Ok(if response.is_cut && device.chats != before.chats { Progress::Repeat } else { Progress::Done })
     }
 

@@ -88,9 +88,12 @@ impl Fixture {
 
     /// Waits until the growing answer to this user has this text.
     pub(super) async fn wait_words(&self, uid: &str, words: &str) -> anyhow::Result<()> {
+        let request =
+            json!({"login_uid": uid, "channel_id": "bot", "channel_type": 1, "limit": 100, "omit_open_streams": false});
         wait_until(words, async || {
-            let history = self.api.history(uid, "bot", 1).await?;
-            Ok(history.iter().any(|message| message["stream_data"] == STANDARD.encode(words)).then_some(()))
+            let response = self.api.post_ok("/channel/messagesync", &request).await?;
+            let mut history = response["messages"].as_array().into_iter().flatten();
+            Ok(history.any(|message| message["stream_data"] == STANDARD.encode(words)).then_some(()))
         })
         .await
     }

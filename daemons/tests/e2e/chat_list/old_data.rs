@@ -33,7 +33,7 @@ async fn assert_repaired(api: &Api) -> anyhow::Result<()> {
 #[tokio::test]
 async fn conversations_of_0_5_are_right_at_both_feature_levels() -> anyhow::Result<()> {
     let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("../cluster/testdata/folder/v2-features-9");
-    let config = "mode: test\nwhitelistOffOfPerson: false\nconversation: {exact: true}\n\
+    let config = "mode: test\nwhitelistOffOfPerson: false\n\
         cluster: {nodeId: 1001, addr: 'tcp://127.0.0.1:0', slotGroupCount: 2}";
     let extra_yaml = format!("{OLD_DATA_CONFIG}{config}");
     let mut node = Node::start_with_data(&data, &NodeOptions { extra_yaml }, &[]).await?;

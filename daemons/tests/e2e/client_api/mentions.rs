@@ -71,15 +71,15 @@ async fn sdk_mention_is_listed_until_it_is_read_or_recalled() -> anyhow::Result<
 
 #[tokio::test]
 async fn only_a_mention_by_name_passes_a_mute() -> anyhow::Result<()> {
-    let fixture = Fixture::start(ExtraConfig { webhook: "mutedUids: true,", ..ExtraConfig::default() }).await?;
+    let fixture = Fixture::start(ExtraConfig::default()).await?;
     let api = &fixture.api;
     let muted_uids = async |text| anyhow::Ok(fixture.wait_webhook("msg.offline", text).await?["muted_uids"].take());
     let mute = json!({"uid": "ben", "channel_id": TEST_GROUP.0, "channel_type": TEST_GROUP.1, "muted_until": -1});
     api.post_ok("/conversations/settings", &mute).await?;
     let long_list = [vec!["eve"; 50], vec!["ben"]].concat();
     for (text, mention, expected) in [
-        ("name", json!({"uids": ["ben"]}), json!([])),
-        ("both", json!({"all": 1, "uids": ["ben"]}), json!([])),
+        ("name", json!({"uids": ["ben"]}), json!(null)),
+        ("both", json!({"all": 1, "uids": ["ben"]}), json!(null)),
         ("all", json!({"all": 1}), json!(["ben"])),
         ("beyond the limit", json!({"uids": long_list}), json!(["ben"])),
         ("invalid", json!("ben"), json!(["ben"])),

@@ -1,5 +1,7 @@
 //! Mutes, pins, `muted_uids` and badges. The model test of chats combines them with all other changes.
 
+use std::collections::BTreeSet;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -31,25 +33,19 @@ async fn send(api: &Api, channel: Channel<'_>, header: Value, text: &str) -> any
 }
 
 #[tokio::test]
-async fn offline_events_name_the_receivers_who_have_muted_the_chat() -> anyhow::Result<()> {
-    let plain = WebhookSink::start().await?;
+async fn offline_events_leave_out_the_receivers_who_have_muted_the_chat() -> anyhow::Result<()> {
     let batched = WebhookSink::start().await?;
-    let webhook = format!(
-        "mutedUids: true, endpoints: [{{name: plain, url: '{}'}}, \
-         {{name: batched, url: '{}', batch: true, mutedUids: true}}],",
-        plain.url(),
-        batched.url()
-    );
+    let webhook = format!("endpoints: [{{name: batched, url: '{}', batch: true}}],", batched.url());
     let fixture = Fixture::start(ExtraConfig { webhook: &webhook, ..ExtraConfig::default() }).await?;
     let api = &fixture.api;
     let muted_uids = async |text| anyhow::Ok(fixture.wait_webhook("msg.offline", text).await?["muted_uids"].take());
 
     api.post_ok(SETTINGS, &mute_request("ben", TEST_GROUP, -1)).await?;
     send(api, TEST_GROUP, json!({}), "group").await?;
-    assert_eq!(muted_uids("group").await?, json!(["ben"]));
-    let mut expected = plain.wait_events("msg.offline", |events| !events.is_empty()).await?.remove(0);
-    assert_eq!(expected.get("muted_uids"), None);
-    expected["muted_uids"] = json!(["ben"]);
+    let expected = fixture.wait_webhook("msg.offline", "group").await?;
+    assert_eq!(expected["muted_uids"], json!(["ben"]));
+    let to_uids: Vec<String> = serde_json::from_value(expected["to_uids"].clone())?;
+    assert_eq!(["ben", "eve"].map(|uid| to_uids.iter().any(|listed| listed == uid)), [false, true]);
     assert_eq!(batched.wait_events("msg.offline", |events| !events.is_empty()).await?, [expected]);
 
     // The mute is older than the chat, and the first message is not stored.
@@ -58,6 +54,7 @@ async fn offline_events_name_the_receivers_who_have_muted_the_chat() -> anyhow::
     for (header, text) in [(json!({"no_persist": 1}), "typing"), (json!({"sync_once": 1}), "call"), (json!({}), "hi")] {
         send(api, ("eve", 1), header, text).await?;
         assert_eq!(muted_uids(text).await?, json!(["eve"]), "{text}");
+        assert_eq!(fixture.wait_webhook("msg.offline", text).await?["to_uids"], json!([]), "{text}");
     }
 
     fixture.sink.set_status(503);
@@ -65,7 +62,7 @@ async fn offline_events_name_the_receivers_who_have_muted_the_chat() -> anyhow::
     api.post_ok(SETTINGS, &mute_request("ben", TEST_GROUP, 0)).await?;
     fixture.node.kill_and_wait_ready("api@0").await?;
     fixture.sink.set_status(200);
-    assert_eq!(muted_uids("late").await?, json!([]));
+    assert_eq!(muted_uids("late").await?, Value::Null);
 
     // While the event waits, one receiver is removed, and another one deletes the chat.
     let club = ("club", 2);
@@ -81,7 +78,30 @@ async fn offline_events_name_the_receivers_who_have_muted_the_chat() -> anyhow::
     let mut hidden: Vec<String> = serde_json::from_value(event["hidden_uids"].take())?;
     hidden.sort();
     assert_eq!(hidden, ["ben", "cat", "dan"], "{event}");
-    assert_eq!(event["muted_uids"], json!([]));
+    assert_eq!(event.get("muted_uids"), None);
+    Ok(())
+}
+
+#[tokio::test]
+async fn mutes_are_found_in_a_group_that_needs_several_lookups() -> anyhow::Result<()> {
+    let fixture = Fixture::start(ExtraConfig::default()).await?;
+    let api = &fixture.api;
+    let club = ("club", 2);
+    let members: Vec<String> = (0..3_500).map(|number| format!("u{number:04}")).collect();
+    api.create_group(club.0, &Vec::from_iter(members.iter().map(String::as_str))).await?;
+    let muted = ["u0000", "u1700", "u3499"];
+    for uid in muted {
+        api.post_ok(SETTINGS, &mute_request(uid, club, -1)).await?;
+    }
+    send(api, club, json!({}), "all").await?;
+    let uids = |events: &[Value], field: &str| -> BTreeSet<String> {
+        let lists = events.iter().filter_map(|event| event[field].as_array());
+        lists.flatten().filter_map(|uid| Some(uid.as_str()?.to_owned())).collect()
+    };
+    let has_all = |events: &[Value]| uids(events, "to_uids").len() + uids(events, "muted_uids").len() >= members.len();
+    let events = fixture.sink.wait_events("msg.offline", has_all).await?;
+    assert_eq!(Vec::from_iter(uids(&events, "muted_uids")), muted);
+    assert_eq!(uids(&events, "to_uids").len(), members.len() - muted.len());
     Ok(())
 }
 

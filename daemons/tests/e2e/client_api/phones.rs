@@ -4,7 +4,9 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
+use wk_testkit::client::{Client, Login};
 use wk_testkit::http::Api;
+use wk_testkit::poll::Poller;
 
 use super::fixture::{
     ExtraConfig, Fixture, TEST_GROUP, channel_body, edit_message, message_text, payload_text, send_text, signed_token,
@@ -72,13 +74,16 @@ async fn phone_gets_an_answer_only_when_it_has_ended() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
-async fn key_omits_open_streams_for_unchanged_backends() -> anyhow::Result<()> {
-    let top_level = "channel: {omitOpenStreams: true}\nconversation: {exact: true}";
-    let fixture = Fixture::start(ExtraConfig { top_level, ..ExtraConfig::default() }).await?;
+async fn unchanged_backend_gets_no_open_streams_while_the_reader_has_a_phone_online() -> anyhow::Result<()> {
+    let fixture = Fixture::start(ExtraConfig::default()).await?;
     let api = &fixture.api;
     send_text(&mut fixture.connect_phone("ben").await?, TEST_GROUP, "a").await?;
-    // It has no red dot, so it was never counted.
     fixture.start_stream("answer").await?;
+    let login = Login { token: signed_token("ann", &json!({"flag": 1})), version: 5, ..Login::with_flag("ann", 1) };
+    let _browser = Client::connect(fixture.node.tcp_addr().await?, &login).await?;
+    assert_eq!(history(api, json!({"limit": 9})).await?, ["a", ""]);
+
+    let phone = fixture.connect_phone("ann").await?;
     for path in ["/conversation/sync", "/conversation/syncByChannels"] {
         assert_eq!(first_chat(api, path).await?, json!([["a"], 1, "a", 1]), "{path}");
     }
@@ -86,10 +91,14 @@ async fn key_omits_open_streams_for_unchanged_backends() -> anyhow::Result<()> {
     for path in ["/channel/messagesync", "/user/messagesync"] {
         assert_eq!(texts(&api.post_ok(path, &page).await?["messages"]), ["a"], "{path}");
     }
-    let recent = api.post_ok("/conversation/syncMessages", &json!({"channels": [page]})).await?;
+    let recent = api.post_ok("/conversation/syncMessages", &json!({"uid": "ann", "channels": [page]})).await?;
     assert_eq!(texts(&recent[0]["messages"]), ["a"]);
     assert_eq!(history(api, json!({"limit": 9, "omit_open_streams": false})).await?, ["a", ""]);
-    Ok(())
+    assert_eq!(history(api, json!({"limit": 9, "login_uid": "eve"})).await?, ["a", ""]);
+
+    drop(phone);
+    let has_stream = async || Ok(history(api, json!({"limit": 9})).await? == ["a", ""]);
+    Poller::DEFAULT.until_true("the end of the phone's connection", has_stream).await
 }
 
 #[tokio::test]

@@ -109,11 +109,11 @@ async fn reaction_reaches_both_phones_and_changes_nothing_else() -> anyhow::Resu
     // Eve is offline, and must get no push for the notice.
     let id = send(&fixture.api, "first").await?;
     let sync = json!({"uid": "eve", "msg_count": 1});
-    let chats = fixture.api.post_ok("/conversation/sync", &sync).await?;
+    let chats = fixture.api.post_for_comparison("/conversation/sync", &sync).await?;
     ben.post_ok(REACT, &reaction("ben", TEST_GROUP, id, "🎉")).await?;
     while next_notice(&mut ann_phone).await?["channel_id"] != TEST_GROUP.0 {}
     fixture.node.wkctl_ok(&["conversations", "rebuild"]).await?;
-    assert_eq!(fixture.api.post_ok("/conversation/sync", &sync).await?, chats);
+    assert_eq!(fixture.api.post_for_comparison("/conversation/sync", &sync).await?, chats);
     assert_eq!(fetch(&ann, TEST_GROUP, json!(0)).await?[0]["emoji"], "🎉");
     send(&fixture.api, "second").await?;
     fixture.wait_webhook("msg.offline", "second").await?;

@@ -130,11 +130,8 @@ async fn redelivery_and_offline_notice_use_current_text() -> anyhow::Result<()> 
 
 #[tokio::test]
 async fn retried_dead_letter_carries_current_text_and_mutes() -> anyhow::Result<()> {
-    let fixture = Fixture::start(ExtraConfig {
-        webhook: "msgNotifyEventRetryMaxCount: 1, mutedUids: true,",
-        ..ExtraConfig::default()
-    })
-    .await?;
+    let fixture =
+        Fixture::start(ExtraConfig { webhook: "msgNotifyEventRetryMaxCount: 1,", ..ExtraConfig::default() }).await?;
     let mut ann = fixture.connect_phone("ann").await?;
     fixture.sink.refuse_containing(Some("poison"));
     ann.send("eve", 1, "poison 2", br#"{"content":"@Eve","mention":{"uids":["eve"]}}"#).await?;
@@ -165,9 +162,11 @@ async fn retried_dead_letter_carries_current_text_and_mutes() -> anyhow::Result<
     }
     fixture.node.wkctl_ok(&["webhook", "retry-dead", "default"]).await?;
     let event = fixture.wait_webhook("msg.offline", "new").await?;
-    assert_eq!(event["to_uids"], json!(["ben"]));
+    assert_eq!(event["to_uids"], json!([]));
     assert_eq!(event["muted_uids"], json!(["ben"]));
-    assert_eq!(fixture.wait_webhook("msg.offline", "@Eve").await?["muted_uids"], json!([]));
+    let event = fixture.wait_webhook("msg.offline", "@Eve").await?;
+    assert_eq!(event["to_uids"], json!(["eve"]));
+    assert_eq!(event.get("muted_uids"), None);
     Ok(())
 }
 

@@ -76,7 +76,7 @@ async fn post(api: &Api, path: &str, id: &str, mut body: Value) -> anyhow::Resul
 
 #[tokio::test]
 async fn phone_with_more_chats_than_the_limit_misses_no_change() -> anyhow::Result<()> {
-    let top_level = "conversation: {exact: true, userMaxCount: 60}";
+    let top_level = "conversation: {userMaxCount: 60}";
     let fixture = Fixture::start(ExtraConfig { top_level, ..ExtraConfig::default() }).await?;
     let api = &fixture.api;
     let ann = fixture.user_api("ann")?;
@@ -160,7 +160,7 @@ async fn check_old_version(ann: &Api, mut phone: Phone) -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn sync_of_large_messages_is_cut_and_progresses() -> anyhow::Result<()> {
-    let fixture = Fixture::start(ExtraConfig { top_level: "conversation: {exact: true}", ..ExtraConfig::default() });
+    let fixture = Fixture::start(ExtraConfig::default());
     let fixture = fixture.await?;
     let ann = fixture.user_api("ann")?;
     let ids = group_ids("large", 44);
@@ -186,8 +186,7 @@ async fn sync_of_large_messages_is_cut_and_progresses() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn rights_follow_the_membership_and_the_keys() -> anyhow::Result<()> {
-    let config =
-        ExtraConfig { clients: "keepOpenStreams: true,", top_level: "channel: {membersMayReact: true}", webhook: "" };
+    let config = ExtraConfig { top_level: "channel: {membersMayReact: true}", ..ExtraConfig::default() };
     let fixture = Fixture::start(config).await?;
     let api = &fixture.api;
     let ann = fixture.user_api("ann")?;
@@ -202,8 +201,6 @@ async fn rights_follow_the_membership_and_the_keys() -> anyhow::Result<()> {
     let late_id = send(api, TEST_GROUP, "aGk=").await?;
     assert_eq!(edit_message(api, TEST_GROUP, early_id, 0, "before").await?.0, 200);
     fixture.start_stream("answer").await?;
-    assert_eq!(ann.history("ann", team, 2).await?.len(), 3);
-    assert_eq!(ann.post_ok(SYNC, &json!({"msg_count": 1})).await?[0]["last_msg_seq"], 3);
 
     let react = async |api: &Api, uid: &str| {
         status(api, "/message/react", json!({"login_uid": uid, "message_id": early_id.to_string(), "emoji": "👍"}))

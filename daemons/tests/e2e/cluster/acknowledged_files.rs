@@ -73,7 +73,7 @@ async fn old_files_are_migrated_and_no_acknowledged_change_is_lost() -> anyhow::
         Ok([&second, &third].iter().all(has_eve))
     })
     .await?;
-    ensure!(first.wkctl_ok(&["nodes", "upgrade"]).await?.contains("11 now, 8 before"));
+    ensure!(first.wkctl_ok(&["nodes", "upgrade"]).await?.contains("12 now, 8 before"));
     // These wait until the log has the files of both daemons.
     first.wkctl_ok(&["plugin", "configure", PLUGIN_NO, "model=the-first-one"]).await?;
     root.submit("/web/operators/make", &format!("name=ben&password={PASSWORD}")).await?;

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use wk_testkit::manager::ManagerSession;
 
 use super::*;
-use crate::needed_keys::{log_count, mute, noted_keys};
 
 const WEBHOOK_TITLE: &str = "Webhook default: events have waited";
 const PLUGIN_TITLE: &str = "Plugin broken.wkp is failing";
@@ -89,12 +88,6 @@ async fn status_and_manager_list_the_same_problems() -> anyhow::Result<()> {
     for (path, text) in [("/web/", "没有执行权限"), ("/web/", "已更改的设置等待"), ("/web/extensions", "连接被拒绝")]
     {
         wait_shown(&manager, "zh-CN", path, text).await?;
-    }
-
-    mute(&third.api().await?, -1).await?;
-    assert_eq!(log_count(&third, "webhook.mutedUids").await?, 1, "the node that has got the request logs it");
-    for node in [&first, &second, &third] {
-        assert_eq!(noted_keys(node).await?, ["webhook.mutedUids"]);
     }
 
     third.wkctl_ok(&["stop", "gateway", "--force-alone"]).await?;

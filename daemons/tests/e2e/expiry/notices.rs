@@ -13,7 +13,7 @@ use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::poll::Poller;
 use wk_testkit::webhook_sink::WebhookSink;
 
-use super::{ENFORCE, message, send, texts};
+use super::{message, send, texts};
 use crate::cluster::start_three_nodes_with_env;
 
 /// Waits until exactly these messages were announced, each as `id/type/sequence`. Returns the `client_msg_no`s of the
@@ -44,7 +44,7 @@ async fn online_members_learn_of_expired_messages_also_after_a_crash() -> anyhow
     let sink = WebhookSink::start().await?;
     let moderator = FakeModerator::start()?;
     let extra_yaml = format!(
-        "{ENFORCE}webhook: {{httpAddr: '{}', focusEvents: [msg.offline]}}\nhooks: {{beforeSend: {{url: '{}'}}}}",
+        "webhook: {{httpAddr: '{}', focusEvents: [msg.offline]}}\nhooks: {{beforeSend: {{url: '{}'}}}}",
         sink.url(),
         moderator.url()
     );
@@ -104,7 +104,7 @@ async fn online_members_learn_of_expired_messages_also_after_a_crash() -> anyhow
 
 #[tokio::test]
 async fn messages_that_expire_during_a_failover_are_announced() -> anyhow::Result<()> {
-    let [mut first, second, third] = start_three_nodes_with_env(ENFORCE, [&[], &[], &[]]).await?;
+    let [mut first, second, third] = start_three_nodes_with_env("", [&[], &[], &[]]).await?;
     let api = second.api().await?;
     let groups: Vec<String> = (0..8).map(|number| format!("group{number}")).collect();
     for group in &groups {

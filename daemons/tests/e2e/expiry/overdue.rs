@@ -9,7 +9,7 @@ use wk_testkit::node::{Node, NodeOptions};
 use wk_testkit::poll::Poller;
 use wk_testkit::webhook_sink::WebhookSink;
 
-use super::{ENFORCE, message, send, texts, wait_history};
+use super::{message, send, texts, wait_history};
 use crate::cluster::start_three_nodes_with_env;
 
 const WRITE_DELAY_ENV: &str = "WK_FAULT_WRITE_DELAY_MS";
@@ -39,7 +39,7 @@ async fn start_serves_no_overdue_message() -> anyhow::Result<()> {
     let sink = WebhookSink::start().await?;
     sink.set_status(503);
     let webhook = format!("webhook: {{httpAddr: '{}', focusEvents: [msg.notify, msg.offline]}}", sink.url());
-    let extra_yaml = format!("mode: test\ncluster: {{slotGroupCount: 1}}\n{ENFORCE}{webhook}");
+    let extra_yaml = format!("mode: test\ncluster: {{slotGroupCount: 1}}\n{webhook}");
     let mut node = Node::start(&NodeOptions { extra_yaml }).await?;
     let api = node.api().await?;
     let to_ben = |from_uid: &str, text: &str, expire_s| {
@@ -80,7 +80,7 @@ async fn failover_serves_no_overdue_message() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let delay_file = dir.path().join("write-delay-ms");
     let env = [(WRITE_DELAY_ENV, &*delay_file.to_string_lossy())];
-    let [mut first, second, mut third] = start_three_nodes_with_env(ENFORCE, [&[], &env, &env]).await?;
+    let [mut first, second, mut third] = start_three_nodes_with_env("", [&[], &env, &env]).await?;
     let api = second.api().await?;
     let groups: Vec<String> = (0..8).map(|number| format!("group{number}")).collect();
     let mut groups_of_first = Vec::new();

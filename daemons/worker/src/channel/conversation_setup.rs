@@ -18,8 +18,8 @@ use std::collections::VecDeque;
 use slab::Slab;
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::report_broken_invariant;
+use wk_types::ChannelKey;
 use wk_types::channel::strip_cmd_suffix;
-use wk_types::{ChannelKey, ChannelType};
 
 use super::append::AppendResult;
 use super::handler::{Output, Rules};
@@ -29,7 +29,7 @@ use super::registry::{ChannelIndex, ChannelRegistry};
 use super::state::Channel;
 use super::token::InFlightId;
 use crate::conversations::cluster::seq_to_u32;
-use crate::conversations::rules::{self, ConversationMode};
+use crate::conversations::rules;
 use crate::limits::{CONVERSATION_BATCH_MAX, CONVERSATIONS_IN_FLIGHT};
 
 /// State of the conversations of the users whose uids are part of the channel id.
@@ -53,8 +53,6 @@ pub(super) struct PendingConversations {
     pending_queries: usize,
     /// Users without the conversation.
     missing_uids: Vec<Box<str>>,
-    /// Only friends get this personal chat, and neither user is known to have it. An entry in an allow list creates it.
-    lacks_friendship: bool,
     /// Stored messages whose distribution waits for the conversations. `None`: an injected bug lets it continue.
     waiting_messages: Vec<Option<InFlightId>>,
     /// Sequence before the first of these messages.
@@ -77,9 +75,8 @@ pub(super) struct Resumed {
 /// Requests that create conversations.
 #[derive(Debug)]
 pub(super) struct Conversations {
-    mode: ConversationMode,
-    /// Allow lists of users are not checked.
-    person_allowlist_disabled: bool,
+    /// `conversation.on`.
+    is_on: bool,
     /// Messages create conversations: the configuration and the cluster allow it.
     is_enabled: bool,
     /// Channels that wait for a request, each with the commands that create its conversations.
@@ -147,8 +144,7 @@ impl ConversationState {
 impl Conversations {
     pub(super) fn new(rules: &Rules) -> Self {
         Self {
-            mode: rules.conversation_mode,
-            person_allowlist_disabled: rules.person_allowlist_disabled,
+            is_on: rules.conversations_on,
             is_enabled: false,
             queued: VecDeque::new(),
             in_flight: Slab::new(),
@@ -162,24 +158,19 @@ impl Conversations {
 
     /// Sets whether the cluster allows messages to create conversations.
     pub(super) fn set_enabled(&mut self, enabled: bool) {
-        self.is_enabled = enabled && self.mode != ConversationMode::Off;
+        self.is_enabled = enabled && self.is_on;
     }
 
     /// Queries the conversations of a channel that has a message to store, once for each version of its users' rows.
-    pub(super) fn query(&self, channel: &mut Channel, permissions: &Permissions, queries: &mut Queries) {
-        // If a user may be a system account, an extra conversation is better than a hidden chat.
-        let skips_allowlist = self.person_allowlist_disabled
-            || self.mode == ConversationMode::Exact
-            || rules::has_system_account(&channel.key.id, |uid| permissions.may_be_system_account(uid));
-        // The sum also changes when a user becomes a system account.
-        let row_version_sum = user_ids(&channel.key)
-            .fold(u32::from(skips_allowlist), |sum, uid| sum.wrapping_add(permissions.user_version(uid)));
+    pub(super) fn query(channel: &mut Channel, permissions: &Permissions, queries: &mut Queries) {
+        let row_version_sum =
+            user_ids(&channel.key).fold(0, |sum: u32, uid| sum.wrapping_add(permissions.user_version(uid)));
         match channel.conversation_state {
             ConversationState::Pending(_) => return,
             ConversationState::Ready(cached_sum) if cached_sum == row_version_sum => return,
             ConversationState::Ready(_) | ConversationState::Unknown => {}
         }
-        let uids = rules::participants(channel.key.kind, &channel.key.id, self.mode);
+        let uids = rules::participants(channel.key.kind, &channel.key.id);
         if uids.is_empty() {
             channel.conversation_state = ConversationState::Ready(row_version_sum);
             return;
@@ -193,7 +184,6 @@ impl Conversations {
         channel.conversation_state = ConversationState::Pending(Box::new(PendingConversations {
             row_version_sum,
             pending_queries: uids.len(),
-            lacks_friendship: !skips_allowlist && channel.key.kind == ChannelType::PERSON && !channel.key.is_cmd(),
             ..PendingConversations::default()
         }));
     }
@@ -284,11 +274,7 @@ impl Conversations {
 
 /// The uids that are part of a channel id.
 pub(super) fn user_ids(key: &ChannelKey) -> impl Iterator<Item = &str> {
-    let has_uids = matches!(
-        key.kind,
-        ChannelType::PERSON | ChannelType::AGENT | ChannelType::CUSTOMER_SERVICE | ChannelType::VISITORS
-    );
-    has_uids.then(|| strip_cmd_suffix(&key.id).split(['@', '|'])).into_iter().flatten()
+    rules::has_uids_in_id(key.kind).then(|| strip_cmd_suffix(&key.id).split(['@', '|'])).into_iter().flatten()
 }
 
 /// Records whether a user has the conversation. An error counts as yes, so that no message waits forever.
@@ -300,13 +286,7 @@ pub(super) fn apply_response(channel: &mut Channel, uid: &str, response: &pb::Qu
     pending.pending_queries = pending.pending_queries.saturating_sub(1);
     match &response.conversation {
         _ if response.error.is_some() => {}
-        // COMPAT: up to 0.5, an entry in an allow list created the chat for only one of the two users.
-        Some(row) if row.kinds & required_kinds != 0 || row.membership() == pb::Membership::Denied => {
-            pending.lacks_friendship = false;
-        }
+        Some(row) if row.kinds & required_kinds != 0 || row.membership() == pb::Membership::Denied => {}
         _ => pending.missing_uids.push(uid.into()),
-    }
-    if pending.pending_queries == 0 && pending.lacks_friendship {
-        pending.missing_uids.clear();
     }
 }

@@ -39,7 +39,6 @@ use super::stopped_shards::needs_stopped_shard;
 use super::token::InFlightId;
 use super::{conversation_setup, permissions};
 use crate::conversations::cluster::MemberHistory;
-use crate::conversations::rules::ConversationMode;
 use crate::fault::InjectedBug;
 use crate::lookups::DedupState;
 use crate::types::{Now, SenderInfo, SettleToken};
@@ -109,7 +108,8 @@ pub trait Output {
 pub struct Rules {
     /// Allow lists of users are not checked.
     pub person_allowlist_disabled: bool,
-    pub conversation_mode: ConversationMode,
+    /// `conversation.on`.
+    pub conversations_on: bool,
     /// Hook that is asked before a message is sent.
     pub before_send: Option<BeforeSendConfig>,
     /// The backend provides rows of channels.
@@ -138,7 +138,7 @@ impl Default for Rules {
     fn default() -> Self {
         Self {
             person_allowlist_disabled: true,
-            conversation_mode: ConversationMode::Compatible,
+            conversations_on: true,
             before_send: None,
             datasource_enabled: false,
             plugins_required: false,
@@ -504,7 +504,7 @@ impl Parts {
     /// Decides about the messages of a channel, in order. Stops at the first one that has to wait.
     fn decide_incoming(&mut self, channel: &mut ChannelMut<'_>, now: Now, output: &mut impl Output) {
         if self.conversations.is_enabled() && channel.incoming.iter().any(|message| !message.no_persist()) {
-            self.conversations.query(channel, &self.permissions, &mut self.queries);
+            Conversations::query(channel, &self.permissions, &mut self.queries);
         }
         while let Some(decided) = self.decision_handler().take_next(channel, now, output) {
             self.refusal_handler().enqueue_decided(channel, decided, now, output);

@@ -132,11 +132,6 @@ impl Permissions {
         }
     }
 
-    /// Until the system accounts are loaded, anybody may be one.
-    pub(super) fn may_be_system_account(&self, uid: &str) -> bool {
-        self.system_uids.as_ref().is_none_or(|uids| uids.contains(uid))
-    }
-
     pub(super) fn check(&self, channel: &Channel, incoming: &IncomingMessage) -> Permission {
         let Some(message) = incoming.decode_message() else { return Permission::Denied(Reason::SYSTEM_ERROR) };
         let query = PermissionQuery {

@@ -10,7 +10,7 @@ use wk_types::ChannelType;
 use wk_types::channel::{CMD_SUFFIX, recipients};
 use wk_types::features::{LEVEL_CHAT_STATE, LEVEL_CONVERSATIONS, LEVEL_MESSAGE_CHANGES};
 
-use super::rules::{ConversationMode, channel_type, kinds_for_members};
+use super::rules::{channel_type, kinds_for_members};
 
 /// The lists of a channel that contain a user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -39,8 +39,6 @@ pub struct ListChange<'a> {
 struct Transition {
     before: Listing,
     after: Listing,
-    /// The request adds the user to the member list, perhaps again.
-    is_added: bool,
 }
 
 impl Transition {
@@ -49,7 +47,6 @@ impl Transition {
             self.after.is_denied = is_listed;
         } else {
             self.after.is_member = is_listed;
-            self.is_added = is_listed;
         }
     }
 }
@@ -86,7 +83,7 @@ impl<'a> ListChange<'a> {
     pub fn apply(&self, before: impl IntoIterator<Item = (String, Listing)>, last_seqs: (u32, u32)) -> Transitions<'a> {
         let mut by_uid = BTreeMap::new();
         for (uid, before) in before {
-            by_uid.insert(uid, Transition { before, after: before, is_added: false });
+            by_uid.insert(uid, Transition { before, after: before });
         }
         for (list, edit) in &self.edits {
             let is_listed = matches!(edit, Edit::Add(_));
@@ -126,14 +123,14 @@ impl Transitions<'_> {
     }
 
     /// Changes of conversations, in the order in which they must be written.
-    pub fn pending_updates(&self, mode: ConversationMode, level: u32) -> Vec<pb::AddPendingUpdate> {
+    pub fn pending_updates(&self, conversations_on: bool, level: u32) -> Vec<pb::AddPendingUpdate> {
         if level < LEVEL_CONVERSATIONS || kinds_for_members(channel_type(self.channel)) == Kinds::Unspecified {
             return Vec::new();
         }
         let mut groups: BTreeMap<(MergeMode, Membership), Vec<String>> = BTreeMap::new();
         for (uid, user) in &self.by_uid {
             let [before, after] = self.memberships(uid, user);
-            if let Some(merge_mode) = merge_mode(before, after, user.is_added, mode) {
+            if let Some(merge_mode) = merge_mode(before, after, conversations_on) {
                 groups.entry((merge_mode, after)).or_default().push(uid.clone());
             }
         }
@@ -169,17 +166,15 @@ impl Transitions<'_> {
 }
 
 /// `None`: the conversation stays as it is.
-fn merge_mode(before: Membership, after: Membership, is_added: bool, mode: ConversationMode) -> Option<MergeMode> {
+fn merge_mode(before: Membership, after: Membership, conversations_on: bool) -> Option<MergeMode> {
     use Membership::{Denied, Left, Member};
     match (before, after) {
         (Member | Denied, Left) => Some(MergeMode::Leave),
         (Member, Denied) => Some(MergeMode::Suspend),
         // With conversations off, existing ones can still be read. So removals and denials apply, but nothing else.
-        _ if mode == ConversationMode::Off => None,
+        _ if !conversations_on => None,
         (Left, Member | Denied) => Some(MergeMode::Enter),
         (Denied, Member) => Some(MergeMode::IfMissing),
-        // COMPAT: adding a member again marks everything as read.
-        (Member, Member) if is_added && mode == ConversationMode::Compatible => Some(MergeMode::Stay),
         _ => None,
     }
 }
@@ -196,7 +191,7 @@ fn without_membership(update: &pb::AddPendingUpdate, level: u32) -> Vec<pb::AddP
     for step in steps {
         let kinds = if *step == MergeMode::Suspend { Kinds::Chat } else { Kinds::Unspecified };
         let merge_mode = match step {
-            MergeMode::Enter | MergeMode::Stay if level < LEVEL_MESSAGE_CHANGES => MergeMode::Join,
+            MergeMode::Enter if level < LEVEL_MESSAGE_CHANGES => MergeMode::Join,
             MergeMode::Suspend if level < LEVEL_MESSAGE_CHANGES => MergeMode::Leave,
             _ => *step,
         };

@@ -20,7 +20,7 @@ use wk_types::{Bucket, ChannelType, Daemon, InstanceName, Pool};
 
 use super::cluster::{apply_changes, read_transitions};
 use super::list_change::ListChange;
-use super::rules::{self, ConversationMode};
+use super::rules;
 use crate::changes::members::MemberChange;
 use crate::changes::tracker::{ChangeGuard, ChangeTracker};
 use crate::changes::{RETRY_DELAY, propose_with_retry, routing_id, to_status};
@@ -45,7 +45,8 @@ struct Shared<C> {
     cluster: C,
     table: NodeTableWatch,
     change_tracker: ChangeTracker,
-    mode: ConversationMode,
+    /// `conversation.on`.
+    conversations_on: bool,
     bug: Option<InjectedBug>,
     /// Lock of each bucket. It is held while lists of the bucket change, until the pending updates are written.
     bucket_locks: Vec<tokio::sync::Mutex<()>>,
@@ -80,7 +81,7 @@ impl<C: ClusterClient> PendingUpdates<C> {
         cluster: C,
         table: NodeTableWatch,
         change_tracker: ChangeTracker,
-        mode: ConversationMode,
+        conversations_on: bool,
         bug: Option<InjectedBug>,
     ) -> Self {
         let bucket_locks = Bucket::all().map(|_| tokio::sync::Mutex::default()).collect();
@@ -89,7 +90,7 @@ impl<C: ClusterClient> PendingUpdates<C> {
             cluster,
             table,
             change_tracker,
-            mode,
+            conversations_on,
             bug,
             bucket_locks,
             pending_buckets: Mutex::default(),
@@ -101,8 +102,8 @@ impl<C: ClusterClient> PendingUpdates<C> {
         &self.0.cluster
     }
 
-    pub(super) fn mode(&self) -> ConversationMode {
-        self.0.mode
+    pub(super) fn conversations_on(&self) -> bool {
+        self.0.conversations_on
     }
 
     /// Buckets that this worker owns.
@@ -152,7 +153,7 @@ impl<C: ClusterClient> PendingUpdates<C> {
         let _lock = self.lock_and_flush(guard, bucket, deadline).await?;
         let (updates, member_change) = match list_change {
             Some(list_change) => self.plan(&list_change, level).await?,
-            None if shared.mode == ConversationMode::Off || level < LEVEL_CONVERSATIONS => Default::default(),
+            None if !shared.conversations_on || level < LEVEL_CONVERSATIONS => Default::default(),
             None => (friends, MemberChange::Unchanged),
         };
         // The cluster may have expired the earlier members. Clearing our updates would also clear their removal.
@@ -224,7 +225,7 @@ impl<C: ClusterClient> PendingUpdates<C> {
             Some(change) => MemberChange::Known(change),
             None => MemberChange::Unchanged,
         };
-        Ok((transitions.pending_updates(self.0.mode, level), member_change))
+        Ok((transitions.pending_updates(self.0.conversations_on, level), member_change))
     }
 
     /// Writes the conversation changes that were stored as pending under one index, then removes the records of them.

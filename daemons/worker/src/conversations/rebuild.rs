@@ -28,7 +28,7 @@ use wk_types::{Bucket, ChannelType};
 use self::expected::{ExpectedConversation, Pass};
 use super::cluster::{apply_changes, read_last_seqs, read_members};
 use super::pending_updates::PendingUpdates;
-use super::rules::{self, ConversationMode};
+use super::rules;
 use crate::changes::{propose_with_retry, to_status};
 use crate::cluster_client::ClusterClient;
 use crate::limits::{
@@ -50,8 +50,7 @@ const SLEEP_MIN: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub struct RebuildJob<C = ClusterDataClient> {
     pending_updates: PendingUpdates<C>,
-    /// Allow lists of users are not checked. If this is false, the entries of these lists create the chats of person
-    /// channels.
+    /// Allow lists of users are not checked. If this is false, the chats of friends are repaired too.
     person_allowlist_disabled: bool,
     progress: Arc<Mutex<Progress>>,
     wake: Arc<Notify>,
@@ -87,7 +86,7 @@ impl<C: ClusterClient> RebuildJob<C> {
     /// Conversations are switched off or not possible yet, or the cluster does not store the request in time.
     pub async fn start(&self) -> Result<Progress, Status> {
         let deadline = Instant::now() + CONTROL_DEADLINE;
-        if self.pending_updates.mode() == ConversationMode::Off {
+        if !self.pending_updates.conversations_on() {
             return Err(with_code(Code::Rejected, "conversation.on is false: no conversations are made"));
         }
         if self.pending_updates.feature_level(deadline).await? < LEVEL_CONVERSATIONS {
@@ -151,7 +150,7 @@ impl<C: ClusterClient> RebuildJob<C> {
             return Err(to_status(&error.into()));
         }
         let markers = owned.iter().copied().zip(markers);
-        if self.pending_updates.mode() == ConversationMode::Off {
+        if !self.pending_updates.conversations_on() {
             // Remove the marks, so that the missing conversations are created when `conversation.on` is true again.
             let marked: Vec<u16> = markers.filter_map(|(bucket, response)| response.value.map(|_| bucket)).collect();
             return self.set_markers(&marked, None).await;
@@ -253,31 +252,18 @@ impl<C: ClusterClient> RebuildJob<C> {
             return Ok(0);
         }
         let cluster = self.pending_updates.cluster();
-        let mode = self.pending_updates.mode();
         let seqs = read_last_seqs(cluster, channels).await.map_err(|err| to_status(&err))?;
         let mut expected: Vec<ExpectedConversation<'_>> = channels
             .iter()
             .zip(seqs)
-            .flat_map(|(channel, seqs)| ExpectedConversation::for_participants(channel, seqs, mode))
+            .flat_map(|(channel, seqs)| ExpectedConversation::for_participants(channel, seqs))
             .collect();
-        if !self.person_allowlist_disabled {
-            let list = pb::ListKey { list: List::SystemUids.into(), channel: Some(pb::ChannelRef::default()) };
-            let system_uids = BTreeSet::from_iter(read_members(cluster, list).await.map_err(|err| to_status(&err))?);
+        if pass == Pass::Repair {
             let queries = expected.iter().flat_map(ExpectedConversation::allowlist_queries).collect();
             let responses = cluster.lookup(queries).await.map_err(|err| to_status(&err))?;
             check_responses(&responses)?;
             let mut are_friends = responses.chunks(2).map(|pair| pair.iter().any(|response| response.number > 0));
-            expected.retain_mut(|expected| {
-                let has_chat = mode == ConversationMode::Exact
-                    || rules::has_system_account(&expected.channel.id, |uid| system_uids.contains(uid));
-                if are_friends.next() == Some(true) {
-                    return true;
-                }
-                if !has_chat {
-                    expected.kinds = if expected.kinds == Kinds::Chat { Kinds::Unspecified } else { Kinds::Commands };
-                }
-                pass == Pass::Create && expected.kinds != Kinds::Unspecified
-            });
+            expected.retain(|_| are_friends.next() == Some(true));
         }
         self.write_differences(&expected, pass).await
     }
@@ -293,7 +279,7 @@ impl<C: ClusterClient> RebuildJob<C> {
         let seqs = read_last_seqs(cluster, std::slice::from_ref(channel)).await.map_err(|err| to_status(&err))?;
         let seqs = seqs.first().copied().unwrap_or_default();
         let mut expected = match pass {
-            Pass::Create => ExpectedConversation::for_participants(channel, seqs, self.pending_updates.mode()),
+            Pass::Create => ExpectedConversation::for_participants(channel, seqs),
             Pass::Repair => Vec::new(),
         };
         let kinds = rules::kinds_for_members(rules::channel_type(channel));

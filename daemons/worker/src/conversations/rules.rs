@@ -6,17 +6,7 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_proto::cluster::v1::{Kinds, List, Membership, MergeMode};
 use wk_types::ChannelType;
-use wk_types::channel::{
-    CMD_SUFFIX, Recipients, SYSTEM_UID, person_channel_id, recipients, split_person_id, strip_cmd_suffix,
-};
-
-/// Values of `conversation.on` and `conversation.exact`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ConversationMode {
-    Off,
-    Compatible,
-    Exact,
-}
+use wk_types::channel::{CMD_SUFFIX, Recipients, SYSTEM_UID, person_channel_id, recipients, strip_cmd_suffix};
 
 /// Kinds of conversations that the members of a channel have. Live channels have none. Data channels have no
 /// conversation for commands, as in the original server.
@@ -95,26 +85,20 @@ pub fn conversation_command(
 
 /// Users who get their conversation with the first message of a channel, because they are on no member list. For a
 /// command channel, `id` includes the suffix.
-pub fn participants(channel_type: ChannelType, id: &str, mode: ConversationMode) -> SmallVec<&str, 2> {
-    let is_command = id.ends_with(CMD_SUFFIX);
-    let creates = match channel_type {
-        // COMPAT: a chat with an agent begins when it is first read. Only members have the chat of a visitors channel.
-        ChannelType::AGENT | ChannelType::VISITORS => is_command || mode == ConversationMode::Exact,
-        ChannelType::PERSON | ChannelType::CUSTOMER_SERVICE => true,
-        _ => false,
-    };
+pub fn participants(channel_type: ChannelType, id: &str) -> SmallVec<&str, 2> {
     let uids = match recipients(channel_type, id) {
-        _ if !creates => Vec::new(),
+        _ if !has_uids_in_id(channel_type) => Vec::new(),
         Recipients::Fixed(uids) => uids,
         Recipients::Members(participant) => participant.into_iter().collect(),
     };
     uids.into_iter().filter(|uid| !uid.is_empty() && *uid != SYSTEM_UID).collect()
 }
 
-/// Whether a user of a personal chat is an account of `/user/systemuids_add`. Such a chat needs no entry in an allow
-/// list.
-pub fn has_system_account(id: &str, is_system_account: impl Fn(&str) -> bool) -> bool {
-    split_person_id(id).is_some_and(|(a, b)| ![a, b].contains(&SYSTEM_UID) && [a, b].into_iter().any(is_system_account))
+pub fn has_uids_in_id(channel_type: ChannelType) -> bool {
+    matches!(
+        channel_type,
+        ChannelType::PERSON | ChannelType::AGENT | ChannelType::CUSTOMER_SERVICE | ChannelType::VISITORS
+    )
 }
 
 /// Kind of the conversations to which messages of this channel belong. Commands have a channel of their own.
@@ -158,8 +142,7 @@ mod tests {
 
     #[test]
     fn participants_are_derived_from_channel_id() {
-        let uids_for =
-            |channel_type, id| participants(ChannelType(channel_type), id, ConversationMode::Compatible).join(",");
+        let uids_for = |channel_type, id| participants(ChannelType(channel_type), id).join(",");
         assert_eq!((uids_for(1, "u2@u1"), uids_for(1, "u2@u1____cmd")), ("u2,u1".into(), "u2,u1".into()));
         assert_eq!(
             (uids_for(1, "u1@____system"), uids_for(1, "u1@u1"), uids_for(1, "odd")),
@@ -169,9 +152,8 @@ mod tests {
             (uids_for(3, "v|shop"), uids_for(3, "v|shop____cmd"), uids_for(3, "shop")),
             ("v".into(), "v".into(), String::new())
         );
-        assert_eq!((uids_for(10, "v"), uids_for(10, "v____cmd")), (String::new(), "v".into()));
-        assert_eq!((uids_for(11, "u1@bot"), uids_for(11, "u1@bot____cmd")), (String::new(), "u1,bot".into()));
+        assert_eq!((uids_for(10, "v"), uids_for(10, "v____cmd")), ("v".into(), "v".into()));
+        assert_eq!((uids_for(11, "u1@bot"), uids_for(11, "u1@bot____cmd")), ("u1,bot".into(), "u1,bot".into()));
         assert_eq!((uids_for(2, "g____cmd"), uids_for(8, "t____cmd")), (String::new(), String::new()));
-        assert_eq!(participants(ChannelType::VISITORS, "v", ConversationMode::Exact).as_slice(), ["v"]);
     }
 }

@@ -233,6 +233,7 @@ impl Action {
     ) -> Option<(u64, u64)> {
         let (mut low, mut high) = before.unwrap_or_default();
         match self {
+            Self::AddMember if listing.is_member => {}
             Self::AddMember => {
                 listing.is_member = true;
                 low = low.max(last_seqs.0);
@@ -266,14 +267,8 @@ impl ChannelOwner {
         table: &NodeTableWatch,
         bug: Option<InjectedBug>,
     ) -> (PendingUpdates<FakeCluster>, JoinSet<()>) {
-        let updates = PendingUpdates::new(
-            INSTANCE,
-            cluster.clone(),
-            table.clone(),
-            ChangeTracker::default(),
-            super::rules::ConversationMode::Compatible,
-            bug,
-        );
+        let updates =
+            PendingUpdates::new(INSTANCE, cluster.clone(), table.clone(), ChangeTracker::default(), true, bug);
         let mut tasks = JoinSet::new();
         tasks.spawn(updates.clone().run());
         (updates, tasks)
@@ -514,7 +509,7 @@ fn rebuild_creates_missing_conversations_once() {
 }
 
 #[test]
-fn rebuild_respects_person_allowlists() {
+fn rebuild_creates_personal_chats_also_without_an_allow_list() {
     run_with_paused_time(async {
         let (_sender, table) = table();
         let cluster = FakeCluster::default();
@@ -539,7 +534,7 @@ fn rebuild_respects_person_allowlists() {
             .into_iter()
             .map(|((uid, id), row)| format!("{uid} {id} {row:?}"))
             .collect();
-        assert_eq!(rows, ["u1 u2@u1 (1, 5, 0)", "u1 u3@u1 (2, 5, 2)", "u2 u2@u1 (1, 5, 0)", "u3 u3@u1 (2, 5, 2)"]);
+        assert_eq!(rows, ["u1 u2@u1 (1, 5, 0)", "u1 u3@u1 (3, 5, 2)", "u2 u2@u1 (1, 5, 0)", "u3 u3@u1 (3, 5, 2)"]);
         job.abort();
     });
 }

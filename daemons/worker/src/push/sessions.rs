@@ -13,7 +13,7 @@ use wk_wire::Version;
 
 use super::command_acks::SentCommands;
 use super::retry::UnackedFrames;
-use crate::gateways::{GatewayIncarnation, SessionFilter};
+use crate::gateways::{self, GatewayIncarnation, SessionFilter};
 use crate::limits::RECENT_IDS_MAX;
 
 const INDEX_IS_VALID: &str = "a listed index refers to a connection";
@@ -69,10 +69,10 @@ impl Conn {
         self.device_level == DeviceLevel::MASTER && !self.suspended
     }
 
-    /// True when the client supports EVENTs, and so gets the text of a stream while it is written.
+    /// See [`gateways::supports_events`].
     #[must_use]
     pub fn supports_events(&self) -> bool {
-        self.protocol.is_json() || self.protocol.version().has_event()
+        gateways::supports_events(self.protocol.is_json(), self.protocol.version())
     }
 }
 

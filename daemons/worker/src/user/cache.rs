@@ -9,6 +9,7 @@ use wk_link::item;
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::{Damaged, report_broken_invariant};
 use wk_types::{ConnId, DeviceFlag, DeviceLevel};
+use wk_wire::Version;
 use wk_wire::crypto::SessionKeys;
 
 use crate::cache::TwoGenCache;
@@ -30,6 +31,8 @@ pub struct Session {
     /// Session keys; `None` if payloads are not encrypted.
     pub keys: Option<SessionKeys>,
     pub has_valid_token: bool,
+    /// See [`crate::gateways::supports_events`].
+    pub supports_events: bool,
     /// Unit: monotonic ms.
     pub login_ms: u64,
     /// A kick is in progress, so the connection is not kicked again.
@@ -48,6 +51,7 @@ impl Session {
             device_level: DeviceLevel::SLAVE,
             keys: None,
             has_valid_token: false,
+            supports_events: false,
             login_ms: 0,
             kicked: false,
         }
@@ -168,6 +172,10 @@ pub fn parse_session(item: &item::Session<'_>, gateway: GatewayIncarnation) -> S
         device_level: item.device_level,
         keys: gateways::session_keys(item),
         has_valid_token: item.has_valid_token,
+        supports_events: gateways::supports_events(
+            item.protocol.is_json(),
+            Version::negotiate(item.protocol.version()),
+        ),
         login_ms: item.login_ms,
         kicked: false,
     }

@@ -7,12 +7,14 @@ use wk_link::item;
 use wk_proto::worker::v1::Cause;
 use wk_rpc::ClusterClock;
 use wk_types::{ConnId, DeviceFlag, DeviceLevel, Reason};
+use wk_wire::Version;
 
 use super::cache::{RowKind, Session};
 use super::handler::{HandleOutcome, Output, UserWorker, WorkItem};
 use super::login::Credential;
 use super::parking::ParkedKick;
 use super::{kick, login};
+use crate::gateways;
 use crate::limits::CLOCK_STATE_AGE_MS_MAX;
 use crate::types::{Now, SettleToken};
 
@@ -141,6 +143,7 @@ impl UserWorker {
             device_level: level,
             keys: keys.session_keys,
             has_valid_token,
+            supports_events: gateways::supports_events(connect.json, Version::negotiate(connect.version)),
             login_ms: now.mono_ms,
             kicked: false,
         };

@@ -258,6 +258,7 @@ impl UserPool {
             device_flag: u32::from(session.device_flag.0),
             device_level: u32::from(session.device_level.0),
             conn: session.conn.0,
+            lacks_events: !session.supports_events,
         });
         Some(conns.collect())
     }

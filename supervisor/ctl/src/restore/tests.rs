@@ -127,13 +127,14 @@ fn restores_files_to_their_target_folders() {
 }
 
 /// A backup with this configuration.
-fn write_backup_with_config(path: &Path, config: &str, protections: &[&str]) {
+fn write_backup_with_config(path: &Path, version: &str, config: &str, protections: &[&str]) {
     let protections = protections.iter().map(|setting| (*setting).to_owned()).collect();
     let files = [(CONFIG_ENTRY, config.as_bytes()), (SST_FILE, TABLE)];
     let list = files.iter().map(|(name, text)| FileEntry::new(*name, text.len().try_into().unwrap())).collect();
     let manifest = Manifest {
         format: FORMAT_VERSION,
         created_at_ms: BACKUP_TIME_MS,
+        version: version.to_owned(),
         protections,
         files: list,
         ..Manifest::default()
@@ -144,12 +145,29 @@ fn write_backup_with_config(path: &Path, config: &str, protections: &[&str]) {
 }
 
 #[test]
+fn configuration_of_an_old_backup_says_whether_its_messages_expire() {
+    for (version, config, expected) in [
+        ("0.7.0", "conversation: {exact: false}\nretention: {enforceExpire: yes}", true),
+        ("0.7.0", "retention: {enforceExpire: false}", false),
+        ("0.7.0", "", false),
+        ("0.8.0", "retention: {enforceExpire: true}", false),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("backup.tar");
+        write_backup_with_config(&file, version, config, &[]);
+        let paths = target_paths(&dir.path().join("root"));
+        run_restore(&file, None, &paths, false).unwrap();
+        assert_eq!(ProtectionRecord::read(&paths.data).unwrap().enforced_expire, expected, "{version} {config}");
+    }
+}
+
+#[test]
 fn restores_config_and_records_its_protections() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("node.tar");
     let root = dir.path().join("new");
     let config = "rootDir: /srv/old\ntokenAuthOn: true\nmanagerToken: secret\ncluster: {nodeId: 7}\n";
-    write_backup_with_config(&file, config, &["httpsOnly: true"]);
+    write_backup_with_config(&file, "0.8.0", config, &["httpsOnly: true"]);
     let env = Env::from_pairs([("HOME", "/none")]).with_working_dir("/tmp");
     let paths = TargetPaths::resolve(None, Some(&root), &env).unwrap();
     assert!(paths.has_no_config);

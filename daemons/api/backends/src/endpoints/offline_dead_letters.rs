@@ -1,6 +1,8 @@
 //! Keeps dead letters of `msg.offline` current. They store the body of their request, whose message may have been
 //! edited, deleted or read since, and whose chat may have been muted, unmuted or hidden.
 
+use std::collections::HashSet;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use flate2::read::GzDecoder;
@@ -30,7 +32,8 @@ struct OfflineNotice {
     to_uids: Vec<String>,
     #[serde(default)]
     compress_to_uids: String,
-    muted_uids: Option<Vec<String>>,
+    #[serde(default)]
+    muted_uids: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -39,9 +42,16 @@ struct Header {
 }
 
 impl OfflineNotice {
+    /// All receivers, also those who had muted the chat.
     fn receivers(&self) -> Vec<String> {
         let compressed = STANDARD.decode(&self.compress_to_uids).unwrap_or_default();
-        serde_json::from_reader(GzDecoder::new(&compressed[..])).unwrap_or_else(|_| self.to_uids.clone())
+        let mut uids: Vec<String> =
+            serde_json::from_reader(GzDecoder::new(&compressed[..])).unwrap_or_else(|_| self.to_uids.clone());
+        uids.extend(self.muted_uids.iter().cloned());
+        // COMPAT: up to release 0.7, they were in both lists.
+        let mut seen = HashSet::new();
+        uids.retain(|uid| seen.insert(uid.clone()));
+        uids
     }
 
     /// Finds the channel that stores the message. The body does not tell a command of a backend from a client's message
@@ -88,16 +98,9 @@ pub(super) async fn refresh_body(
         version: 0,
         receivers: receivers.clone(),
         skip_readers: false,
-        find_muted: notice.muted_uids.is_some(),
+        find_muted: true,
     };
-    let Some(current) = dead_letters
-        .current_versions(&[query])
-        .await?
-        .pop()
-        .filter(|current| notice.muted_uids.is_some() || *current != pb::CurrentMessage::default())
-    else {
-        return unchanged();
-    };
+    let Some(current) = dead_letters.current_versions(&[query]).await?.pop() else { return unchanged() };
     if current.deleted || current.readers.len() == receivers.len() {
         return Ok(None);
     }
@@ -108,22 +111,21 @@ pub(super) async fn refresh_body(
     {
         fields["payload"] = STANDARD.encode(stored_message.message.payload).into();
     }
-    if !current.readers.is_empty()
-        && let Some(fields) = fields.as_object_mut()
-    {
-        let mut readers = current.readers.iter().peekable();
-        receivers.retain(|uid| readers.next_if_eq(&uid).is_none());
+    let payload = STANDARD.decode(fields["payload"].as_str().unwrap_or_default()).unwrap_or_default();
+    let mentions = Mentions::parse(&payload);
+    let muted: Vec<String> = current.muted.into_iter().filter(|uid| !mentions.names(uid)).collect();
+    let Some(fields) = fields.as_object_mut() else { return unchanged() };
+    if !current.readers.is_empty() || !muted.is_empty() || !notice.muted_uids.is_empty() {
+        let left_out: HashSet<&String> = current.readers.iter().chain(&muted).collect();
+        receivers.retain(|uid| !left_out.contains(uid));
         fields.retain(|name, _| !name.starts_with("compress"));
         fields.insert("to_uids".to_owned(), receivers.into());
     }
-    if notice.muted_uids.is_some() {
-        let payload = STANDARD.decode(fields["payload"].as_str().unwrap_or_default()).unwrap_or_default();
-        let mentions = Mentions::parse(&payload);
-        fields["muted_uids"] = current.muted.into_iter().filter(|uid| !mentions.names(uid)).collect();
-        if !current.hidden.is_empty() {
-            fields["hidden_uids"] = current.hidden.into();
-        } else if let Some(fields) = fields.as_object_mut() {
-            fields.remove("hidden_uids");
+    for (name, uids) in [("muted_uids", muted), ("hidden_uids", current.hidden)] {
+        if uids.is_empty() {
+            fields.remove(name);
+        } else {
+            fields.insert(name.to_owned(), uids.into());
         }
     }
     Ok(serde_json::to_vec(&json).ok())

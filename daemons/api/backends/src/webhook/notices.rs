@@ -191,7 +191,6 @@ impl NoticeQueues {
                     concurrency: if event == MSG_OFFLINE { endpoint.settings.concurrency } else { 1 },
                     refusals_max: config.refusals_max,
                     unread_window: refresh::UNREAD_WINDOW.min(config.offline_after.unwrap_or(Duration::MAX)),
-                    wants_muted_uids: endpoint.settings.wants_muted_uids,
                     injected_bug: self.injected_bug,
                 };
                 let driver = Driver::new(event, queue_config, store, Arc::clone(endpoint), metrics.clone());

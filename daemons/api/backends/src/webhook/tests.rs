@@ -45,7 +45,6 @@ pub(super) fn endpoint_config(name: &str) -> config::Endpoint {
         channel_types: ChannelTypeSet::new(&[2, 11]),
         signing_keys: Vec::new(),
         batch_offline: false,
-        wants_muted_uids: false,
         concurrency: 100,
         retention: Duration::from_secs(60),
         wants_updated: false,

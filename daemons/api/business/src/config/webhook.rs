@@ -4,8 +4,6 @@ use std::time::Duration;
 
 use wk_config::events::{DEFAULT_ENDPOINT, MSG_NOTIFY, MSG_OFFLINE, MSG_UPDATED, USER_ONLINE_STATUS};
 use wk_config::{SecretUrl, signing};
-use wk_telemetry::NeededKey;
-use wk_types::ChannelType;
 
 use super::{ConfigError, validate_url};
 use crate::limits::{WEBHOOK_REPLAY_WINDOW, WEBHOOK_RETENTION_MAX};
@@ -54,8 +52,6 @@ pub struct Endpoint {
     pub signing_keys: Vec<Vec<u8>>,
     /// Send `msg.offline` as an array.
     pub batch_offline: bool,
-    /// Add `muted_uids` to `msg.offline`.
-    pub wants_muted_uids: bool,
     /// Maximum number of requests in flight for each event.
     pub concurrency: usize,
     /// Time for which messages are kept when the endpoint does not accept them.
@@ -116,29 +112,13 @@ impl WebhookConfig {
             push_interval: webhook.msg_notify_event_push_interval,
             batch_size: to_usize(webhook.msg_notify_event_count_per_push).max(1),
             refusals_max: webhook.msg_notify_event_retry_max_count.0,
-            offline_after: webhook.offline_after.filter(|time| !time.is_zero()),
+            offline_after: webhook.offline_delay(),
             replay_window: webhook.replay_for.unwrap_or(if webhook.endpoints.is_empty() {
                 Duration::ZERO
             } else {
                 WEBHOOK_REPLAY_WINDOW
             }),
         })
-    }
-
-    /// Returns the key without which a mute in this type of channel stops no push. `None`: no endpoint gets
-    /// `msg.offline` for the type, or one of them gets `muted_uids`. The others may have nothing to do with pushes.
-    pub fn key_needed_by_mute(&self, channel_type: ChannelType) -> Option<NeededKey> {
-        // Messages of agent channels cause no `msg.offline`.
-        if channel_type == ChannelType::AGENT {
-            return None;
-        }
-        let gets_offline =
-            |endpoint: &&Endpoint| endpoint.wants_offline && endpoint.channel_types.contains(channel_type.0);
-        if self.endpoints.iter().filter(gets_offline).any(|endpoint| endpoint.wants_muted_uids) {
-            return None;
-        }
-        let first = self.endpoints.iter().find(gets_offline)?;
-        Some(if first.name == DEFAULT_ENDPOINT { NeededKey::MutedUids } else { NeededKey::EndpointMutedUids })
     }
 }
 
@@ -165,7 +145,6 @@ fn default_endpoint(config: &wk_config::Config) -> Result<Option<Endpoint>, Conf
         channel_types: ChannelTypeSet::ALL,
         signing_keys: Vec::new(),
         batch_offline: webhook.batch,
-        wants_muted_uids: webhook.muted_uids,
         concurrency: webhook.concurrency as usize,
         retention: WEBHOOK_RETENTION_MAX,
     }))
@@ -192,7 +171,6 @@ fn extra_endpoint(
         // Invalid keys were already refused when the configuration was read.
         signing_keys: endpoint.secret.iter().filter_map(signing::decode_key).collect(),
         batch_offline: endpoint.batch,
-        wants_muted_uids: endpoint.muted_uids,
         concurrency: endpoint.concurrency.unwrap_or(default_concurrency) as usize,
         retention: endpoint.keep_for,
     })
@@ -257,24 +235,6 @@ mod tests {
         assert!(default_endpoint.channel_types.contains(11));
         assert!(extra.channel_types.contains(2));
         assert!(!extra.channel_types.contains(1));
-    }
-
-    #[test]
-    fn mute_needs_a_key_only_if_it_could_stop_a_push() {
-        let key_for_group = |config: &WebhookConfig| config.key_needed_by_mute(ChannelType::GROUP);
-        assert_eq!(key_for_group(&webhook("", "", &[], &[]).unwrap()), None);
-        assert_eq!(key_for_group(&webhook("http://b", "", &["msg.notify"], &[]).unwrap()), None);
-
-        let only_groups = webhook("", "", &[], &["http://b"]).unwrap();
-        assert_eq!(key_for_group(&only_groups), Some(NeededKey::EndpointMutedUids));
-        assert_eq!(only_groups.key_needed_by_mute(ChannelType::PERSON), None);
-
-        let mut both = webhook("http://a", "", &[], &["http://b"]).unwrap();
-        assert_eq!(key_for_group(&both), Some(NeededKey::MutedUids));
-        assert_eq!(both.key_needed_by_mute(ChannelType::AGENT), None);
-        both.endpoints[1].wants_muted_uids = true;
-        assert_eq!(key_for_group(&both), None);
-        assert_eq!(both.key_needed_by_mute(ChannelType::PERSON), Some(NeededKey::MutedUids));
     }
 
     #[test]

@@ -32,7 +32,7 @@ pub async fn unread_totals(
 }
 
 async fn read_totals(node: &dyn Node, uids: Vec<String>) -> Result<Vec<UnreadTotal>, NodeError> {
-    let request = pb::UnreadTotalsRequest { uids: uids.clone(), red_dot_only: node.status().exact_conversations };
+    let request = pb::UnreadTotalsRequest { uids: uids.clone(), red_dot_only: true };
     let totals = node.call(request).await?.totals;
     if totals.len() != uids.len() {
         return Err(CallError::Mismatch.into());

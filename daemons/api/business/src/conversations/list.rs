@@ -27,7 +27,7 @@ pub async fn list(
         msg_count: 1,
         page: page.into(),
         page_size: page_size.into(),
-        omit_open_streams: Some(config.omit_open_streams),
+        omit_open_streams: request.omit_open_streams,
         ..ConversationSync::default()
     };
     let found = sync_page(node, permits, config.conversations_max, sync).await?;

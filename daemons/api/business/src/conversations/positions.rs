@@ -7,11 +7,10 @@ use serde::Serialize;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_proto::cluster::v1::{Kinds, Membership, MergeMode};
-use wk_telemetry::NeededKey;
 use wk_types::sync_filter::user_facing_id;
 use wk_types::{ChannelKey, ChannelType};
 
-use super::unread::{ReadPosition, read_seq_for_unread};
+use super::unread::ReadPosition;
 use super::{
     UID_EMPTY, check_uid, devices, head_query, is_chat, load_entries, membership, require_chat_state_level,
     resolve_channel,
@@ -119,16 +118,11 @@ async fn move_read_position(
     let uid = request.uid.as_str();
     let unread = u32::try_from(request.unread.max(0)).unwrap_or(u32::MAX);
     let (head, row) = read_head_and_row(node, uid, channel, unread).await?;
-    let is_exact = node.status().exact_conversations;
-    let read_seq = requested_read_seq(request, &head, is_exact);
+    let read_seq = requested_read_seq(request, &head);
     let Some(mode) = merge_mode(node, uid, channel, row.as_ref(), caller).await? else { return Ok(None) };
     let mut row = row.unwrap_or_default();
     let mut change = pb::ConversationChange { read: Some(read_seq), ..Default::default() };
-    let wants_raise = request.mark_unread
-        && requested_read_seq(request, &head, true) < ReadPosition::from(&row).reported_read_seq(&head);
-    if wants_raise && !is_exact {
-        NeededKey::ExactConversations.report();
-    } else if wants_raise {
+    if request.mark_unread && read_seq < ReadPosition::from(&row).reported_read_seq(&head) {
         require_chat_state_level(node, "mark_unread")?;
         change.mark =
             Some(pb::UnreadMark { expected_read: row.read, expected_mark_count: row.mark_count, last_seq: head.last });
@@ -144,12 +138,12 @@ async fn move_read_position(
     Ok(Some(row))
 }
 
-/// Returns the read position that a request asks for. `is_exact`: by the rules of `conversation.exact`.
-fn requested_read_seq(request: &SetUnread, head: &pb::Head, is_exact: bool) -> u32 {
+/// Returns the read position that a request asks for.
+fn requested_read_seq(request: &SetUnread, head: &pb::Head) -> u32 {
     match request.read_to_msg_seq {
         Some(seen_seq) => seen_seq.min(head.last),
-        None if is_exact && request.unread > 0 => head.newest_start_seq.saturating_sub(1),
-        None => read_seq_for_unread(head, request.unread),
+        None if request.unread > 0 => head.newest_start_seq.saturating_sub(1),
+        None => head.last,
     }
 }
 
@@ -185,8 +179,7 @@ async fn read_head_and_row(
     if channel.is_cmd() {
         return Ok((pb::Head::default(), None));
     }
-    let red_dot_only = node.status().exact_conversations;
-    let head = pb::HeadQuery { newest_count, red_dot_only, ..head_query(uid, channel, u32::MAX) };
+    let head = pb::HeadQuery { newest_count, red_dot_only: true, ..head_query(uid, channel, u32::MAX) };
     let queries = vec![pb::Query { kind: Some(pb::query::Kind::Head(head)) }, conversation_query(uid, channel)];
     let mut responses = lookup_all(node, queries).await.map_err(to_api_error)?.into_iter();
     let head = responses.next().and_then(|response| response.head).unwrap_or_default();

@@ -195,7 +195,7 @@ async fn read_positions(
     let rows: Vec<(String, Option<pb::Conversation>)> =
         uids.into_iter().zip(responses.map(|response| response.conversation.filter(is_chat))).collect();
     let to_query = |(uid, row): &(String, Option<pb::Conversation>)| match row {
-        Some(row) => unread_query(node, uid, channel, row),
+        Some(row) => unread_query(uid, channel, row),
         None => head_query(uid, channel, last_seq),
     };
     let heads = read_recent_messages(node, &rows, to_query, 0).await?;

@@ -87,7 +87,7 @@ pub(super) async fn select_page(
         only_unread: !matches!(filter, Filter::All | Filter::UnnamedOrChangedSince(_)),
         since_ms,
         include_removed: request.include_removed && since_ms > 0,
-        red_dot_only: node.status().exact_conversations,
+        red_dot_only: true,
         excluded_types: excluded_types.clone(),
         ..pb::ConversationSyncRequest::default()
     };
@@ -193,7 +193,7 @@ async fn sort_by_need(
 ) -> Result<Vec<pb::SyncEntry>, NodeError> {
     let without_head: Vec<_> = entries.iter().filter(|entry| entry.recent.is_none()).collect();
     let heads =
-        read_recent_messages(node, &without_head, |entry| entry_unread_query(node, uid, entry).unwrap_or_default(), 0)
+        read_recent_messages(node, &without_head, |entry| entry_unread_query(uid, entry).unwrap_or_default(), 0)
             .await?;
     let mut heads = heads.iter();
     let mut ranked = Vec::with_capacity(entries.len());
@@ -212,9 +212,9 @@ fn entry_channel(entry: &pb::SyncEntry) -> Option<ChannelKey> {
     entry.conversation.as_ref()?.channel.as_ref().map(to_channel_key)
 }
 
-pub(super) fn entry_unread_query(node: &dyn Node, uid: &str, entry: &pb::SyncEntry) -> Option<pb::HeadQuery> {
+pub(super) fn entry_unread_query(uid: &str, entry: &pb::SyncEntry) -> Option<pb::HeadQuery> {
     let row = entry.conversation.as_ref()?;
-    Some(unread_query(node, uid, &to_channel_key(row.channel.as_ref()?), row))
+    Some(unread_query(uid, &to_channel_key(row.channel.as_ref()?), row))
 }
 
 #[cfg(test)]

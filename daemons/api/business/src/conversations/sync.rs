@@ -22,7 +22,7 @@ use crate::dto::{
     SyncByChannelsRequest,
 };
 use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, internal_error};
-use crate::events::open_streams::take_open_streams;
+use crate::events::open_streams::OpenStreamFilter;
 use crate::events::stream_state::{fill_stream_state, select_stream_messages};
 use crate::infra::memory_budget;
 use crate::limits::{SYNC_CHANNELS_MAX, SYNC_CUT_BYTES_FACTOR, SYNC_LIMIT_MAX};
@@ -63,15 +63,14 @@ pub(super) async fn sync_page(
     let _permit = permits.acquire(uid).await;
     // Taken before the read, so that a change during the read is newer than the version.
     let now_ms = node.status().clock.now_ms();
-    let is_exact = node.status().exact_conversations;
-    let filter = Filter::new(&request, is_exact, now_ms);
+    let filter = Filter::new(&request, now_ms);
     let page = select_page(node, permits, conversations_max, &request, filter, limit).await;
     let Page { items: mut entries, has_more, is_cut } =
         page.map_err(|err| internal_error(CONVERSATIONS_READ_FAILED, &err))?;
     entries.retain(is_returned);
     let removed: Vec<_> = entries.extract_if(.., |entry| entry.last_seq == 0).collect();
     // Only such a sync can be continued after a cut.
-    let bytes_max = if is_exact && request.page <= 0 {
+    let bytes_max = if request.page <= 0 {
         memory_budget::response_bytes_max().saturating_mul(SYNC_CUT_BYTES_FACTOR)
     } else {
         usize::MAX
@@ -80,8 +79,7 @@ pub(super) async fn sync_page(
     let to_api_error = |err: NodeError| internal_error(MESSAGES_READ_FAILED, &err);
     let Responses { conversations, over_limit } =
         read_messages(node, uid, entries, &named, limit, bytes_max).await.map_err(to_api_error)?;
-    let mut conversations =
-        with_stream_state(node, uid, conversations, request.omit_open_streams == Some(true)).await?;
+    let mut conversations = with_stream_state(node, uid, conversations, request.omit_open_streams).await?;
     conversations.retain(|conversation| !conversation.recents.is_empty());
     let lacks_messages = over_limit.iter().any(|entry| !has_newest_message(&named, entry));
     if !over_limit.is_empty() {
@@ -94,9 +92,7 @@ pub(super) async fn sync_page(
     let is_cut = is_cut || lacks_messages;
     let version = response_version(&request, filter, is_cut, now_ms);
     for conversation in &mut conversations {
-        if is_exact {
-            conversation.version = version;
-        }
+        conversation.version = version;
         if request.login_uid == request.uid {
             set_channel_id(&mut conversation.recents, &conversation.channel_id);
         }
@@ -134,7 +130,7 @@ async fn read_messages(
     let to_query = |(_, entry): &(usize, pb::SyncEntry)| pb::HeadQuery {
         after_seq: entry.after_seq(),
         find_mention: true,
-        ..entry_unread_query(node, uid, entry).unwrap_or_default()
+        ..entry_unread_query(uid, entry).unwrap_or_default()
     };
     let recents = read_remaining_messages(node, &entries, recents, to_query, limit, bytes_max).await?;
     let over_limit = entries.drain(recents.len().min(entries.len())..).map(|(_, entry)| entry).collect();
@@ -226,8 +222,7 @@ pub async fn sync_channels(
         let mut row = row.unwrap_or_default();
         // Nothing is unread in a chat that is not in the user's list.
         row.deleted = if up_to_seq.is_some() { u32::MAX } else { row.deleted.max(after_seq) };
-        let query =
-            pb::HeadQuery { after_seq, up_to_seq, find_mention: true, ..unread_query(node, uid, &channel, &row) };
+        let query = pb::HeadQuery { after_seq, up_to_seq, find_mention: true, ..unread_query(uid, &channel, &row) };
         entries.push((query, ConversationEntry { channel, row, head: pb::Head::default() }));
     }
     let limit = parse_message_limit(request.msg_count).unwrap_or(MESSAGE_COUNT_DEFAULT);
@@ -237,8 +232,7 @@ pub async fn sync_channels(
     let conversations =
         entries.into_iter().zip(&recents).map(|((_, entry), recent)| to_conversation(uid, entry, recent));
     let conversations = conversations.collect::<Result<_, _>>().map_err(to_api_error)?;
-    let mut conversations =
-        with_stream_state(node, uid, conversations, request.omit_open_streams == Some(true)).await?;
+    let mut conversations = with_stream_state(node, uid, conversations, request.omit_open_streams).await?;
     for (conversation, end_ms) in conversations.iter_mut().zip(edit_ends) {
         if let Some(end_ms) = end_ms {
             conversation.recents.retain(|message| !is_edited_since(message, end_ms));
@@ -290,6 +284,7 @@ pub async fn sync_messages(
     let mut response = Vec::with_capacity(channels.len());
     let mut bytes = 0;
     let mut edit_ends = edit_ends.into_iter();
+    let mut open_streams = OpenStreamFilter::new(uid, request.omit_open_streams);
     for ((channel, query), recent) in channels.iter().zip(&queries).zip(recents.await.map_err(to_api_error)?) {
         let mut messages = if newest_first {
             let mut messages = decode_messages(channel, &recent.records).map_err(to_api_error)?;
@@ -311,9 +306,7 @@ pub async fn sync_messages(
         fill_stream_state(node, select_stream_messages(channel, &mut messages).collect(), "")
             .await
             .map_err(to_api_error)?;
-        if request.omit_open_streams == Some(true) {
-            take_open_streams(node, channel, &mut messages).await.map_err(to_api_error)?;
-        }
+        open_streams.take(node, channel, &mut messages).await.map_err(to_api_error)?;
         response.push(RecentMessages {
             channel_id: channel.id.to_string(),
             channel_type: channel.kind.0,

@@ -106,9 +106,11 @@ impl Harness {
                 let uid = USERS[user];
                 let channel = &channels[channel];
                 let commands = Some(self.cluster.last_seq(&ConversationModel::command_channel(channel)));
-                let merge_mode = if self.model.join(uid, channel) { pb::MergeMode::Enter } else { pb::MergeMode::Stay };
+                if !self.model.join(uid, channel) {
+                    return;
+                }
                 let read = Some(self.cluster.last_seq(channel));
-                let merge_mode = merge_mode.into();
+                let merge_mode = pb::MergeMode::Enter.into();
                 let change = pb::ConversationChange {
                     kinds: pb::Kinds::Both.into(),
                     read,

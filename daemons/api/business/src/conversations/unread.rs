@@ -39,18 +39,6 @@ impl ReadPosition {
     }
 }
 
-/// Read position that leaves `unread` messages unread. The first of these messages is taken from `head.from`, because
-/// some sequences are skipped and have no message. COMPAT: if more are requested than exist, only one message becomes
-/// unread. A negative number counts as 0.
-pub(crate) fn read_seq_for_unread(head: &Head, unread: i64) -> u32 {
-    match u32::try_from(unread.max(0)) {
-        Ok(unread) if unread <= head.last => {
-            (head.last - unread).min(head.newest_start_seq.checked_sub(1).unwrap_or(u32::MAX))
-        }
-        _ => head.last.saturating_sub(1),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -79,36 +67,5 @@ mod tests {
         let position = ReadPosition { read_seq: 2, deleted_seq: 9, marked_seq: 0 };
         assert_eq!((position.reported_read_seq(&head(1, 10, 5, 0)), position.hidden_seq(&head(1, 10, 5, 0))), (5, 9));
         assert_eq!(position.hidden_seq(&head(11, 12, 0, 0)), 10);
-    }
-
-    #[test]
-    fn set_unread_matches_the_original() {
-        let cases = [
-            (10, 2, 8),
-            (10, 7, 3),
-            (10, 0, 10),
-            (10, 10, 0),
-            (10, 11, 9),
-            (0, 3, 0),
-            (0, 0, 0),
-            (10, -1, 10),
-            (10, i64::MAX, 9),
-        ];
-        for (last, unread, read) in cases {
-            assert_eq!(read_seq_for_unread(&head(1, last, 0, 0), unread), read, "{last} {unread}");
-        }
-    }
-
-    #[test]
-    fn set_unread_skips_sequence_gaps() {
-        // Messages 1 to 100, and 10,101 to 10,105.
-        let read = |unread, first_unread| {
-            read_seq_for_unread(&Head { newest_start_seq: first_unread, ..head(1, 10_105, 0, 10_000) }, unread)
-        };
-        assert_eq!(
-            [read(0, 0), read(5, 10_101), read(7, 99), read(105, 1), read(9_000, 1)],
-            [10_105, 10_100, 98, 0, 0]
-        );
-        assert_eq!(read(5, 10_103), 10_100, "what was trimmed does not count as read before");
     }
 }

@@ -1,7 +1,6 @@
 //! Reads the `version` of a sync, and decides that of its response (`docs/reference/semantics.md` §7.4). No I/O.
 //!
-//! INVARIANT: with `conversation.exact`, the next sync with the version of a response returns all that this response
-//! has left out.
+//! INVARIANT: the next sync with the version of a response returns all that this response has left out.
 
 use std::ops::Range;
 
@@ -35,31 +34,27 @@ impl Filter {
     /// For a client whose copies may be outdated in any way.
     pub(super) const EVERY_STATE: Self = Self::ChangedSince(1);
 
-    pub(super) fn new(request: &ConversationSync, is_exact: bool, now_ms: i64) -> Self {
+    pub(super) fn new(request: &ConversationSync, now_ms: i64) -> Self {
         let names_chats = !request.last_msg_seqs.is_empty();
         let is_incomplete = INCOMPLETE_VERSIONS.contains(&request.version);
         let time_ms =
             if is_incomplete { request.version - INCOMPLETE_VERSIONS.start } else { request.version / NS_PER_MS };
         let since_ms = time_ms - millis_i64(SYNC_CLOCK_TOLERANCE);
-        match (request.only_unread == 1, is_exact) {
-            (true, true) => Self::Unread,
+        if request.only_unread == 1 {
+            Self::Unread
+        } else if request.version <= 0 {
             // The client has got its chats from live messages.
-            (false, true) if request.version <= 0 && request.page <= 0 && request.include_removed && names_chats => {
-                Self::EVERY_STATE
-            }
-            (false, _) if request.version <= 0 => Self::All,
+            if request.page <= 0 && request.include_removed && names_chats { Self::EVERY_STATE } else { Self::All }
+        } else if since_ms <= 0 && !is_incomplete {
             // COMPAT: a small version, such as 1, is not a time.
-            (false, true) if since_ms > 0 || is_incomplete => {
-                // Removals of that time are forgotten, or the version is from a clock that was ahead.
-                if !(now_ms - millis_i64(SYNC_VERSION_AGE_MAX)..=now_ms).contains(&since_ms) {
-                    Self::EVERY_STATE
-                } else if is_incomplete && names_chats {
-                    Self::UnnamedOrChangedSince(since_ms)
-                } else {
-                    Self::ChangedSince(since_ms)
-                }
-            }
-            _ => Self::AboveReadPosition,
+            Self::AboveReadPosition
+        } else if !(now_ms - millis_i64(SYNC_VERSION_AGE_MAX)..=now_ms).contains(&since_ms) {
+            // Removals of that time are forgotten, or the version is from a clock that was ahead.
+            Self::EVERY_STATE
+        } else if is_incomplete && names_chats {
+            Self::UnnamedOrChangedSince(since_ms)
+        } else {
+            Self::ChangedSince(since_ms)
         }
     }
 
@@ -72,7 +67,7 @@ impl Filter {
     }
 }
 
-/// The `version` of a response with `conversation.exact`. `is_cut`: a limit has left conversations out.
+/// The `version` of a response. `is_cut`: a limit has left conversations out.
 pub(super) fn response_version(request: &ConversationSync, filter: Filter, is_cut: bool, now_ms: i64) -> i64 {
     let names_chats = !request.last_msg_seqs.is_empty();
     // Without a version, the response has no changes of the state of named chats. COMPAT: pages without a version are
@@ -104,22 +99,21 @@ mod tests {
     }
 
     fn version_after(request: &ConversationSync, is_cut: bool) -> i64 {
-        response_version(request, Filter::new(request, true, NOW_MS), is_cut, NOW_MS)
+        response_version(request, Filter::new(request, NOW_MS), is_cut, NOW_MS)
     }
 
     #[test]
     fn version_selects_the_filter() {
-        let filter = |version, is_exact| Filter::new(&request(version, "", 0), is_exact, NOW_MS);
+        let filter = |version| Filter::new(&request(version, "", 0), NOW_MS);
         let days_ago = |days: i64| NOW - days * 86_400_000 * NS_PER_MS;
-        assert_eq!(filter(0, true), Filter::All);
-        assert_eq!(filter(i64::MIN, true), Filter::All);
-        assert_eq!(filter(1, true), Filter::AboveReadPosition);
-        assert_eq!(filter(NOW, false), Filter::AboveReadPosition);
-        assert_eq!(filter(NOW, true), Filter::ChangedSince(NOW_MS - 5_000));
-        assert_eq!(filter(version_after(&request(0, "", 2), false), true), Filter::ChangedSince(NOW_MS - 35_000));
-        assert_eq!(filter(days_ago(29), true), Filter::ChangedSince(days_ago(29) / NS_PER_MS - 5_000));
-        assert_eq!(filter(days_ago(30), true), Filter::EVERY_STATE);
-        assert_eq!(filter(i64::MAX, true), Filter::EVERY_STATE);
+        assert_eq!(filter(0), Filter::All);
+        assert_eq!(filter(i64::MIN), Filter::All);
+        assert_eq!(filter(1), Filter::AboveReadPosition);
+        assert_eq!(filter(NOW), Filter::ChangedSince(NOW_MS - 5_000));
+        assert_eq!(filter(version_after(&request(0, "", 2), false)), Filter::ChangedSince(NOW_MS - 35_000));
+        assert_eq!(filter(days_ago(29)), Filter::ChangedSince(days_ago(29) / NS_PER_MS - 5_000));
+        assert_eq!(filter(days_ago(30)), Filter::EVERY_STATE);
+        assert_eq!(filter(i64::MAX), Filter::EVERY_STATE);
     }
 
     #[test]
@@ -134,19 +128,19 @@ mod tests {
     fn cut_first_sync_is_continued() {
         let version = version_after(&request(0, "", 0), true);
         let next = request(version, "g:2:1", 0);
-        assert_eq!(Filter::new(&next, true, NOW_MS), Filter::UnnamedOrChangedSince(NOW_MS - 5_000));
+        assert_eq!(Filter::new(&next, NOW_MS), Filter::UnnamedOrChangedSince(NOW_MS - 5_000));
         assert_eq!(version_after(&next, true), version);
         assert_eq!(version_after(&next, false), NOW);
         // A client that names no chats would get the same ones again.
-        assert_eq!(Filter::new(&request(version, "", 0), true, NOW_MS), Filter::ChangedSince(NOW_MS - 5_000));
+        assert_eq!(Filter::new(&request(version, "", 0), NOW_MS), Filter::ChangedSince(NOW_MS - 5_000));
         assert_eq!(version_after(&request(0, "", 1), true), version);
     }
 
     #[test]
     fn chats_from_live_messages_get_their_state() {
         let first = request(0, "g:2:1", 0);
-        assert_eq!(Filter::new(&request(version_after(&first, false), "g:2:1", 0), true, NOW_MS), Filter::EVERY_STATE);
+        assert_eq!(Filter::new(&request(version_after(&first, false), "g:2:1", 0), NOW_MS), Filter::EVERY_STATE);
         let first = ConversationSync { include_removed: true, ..first };
-        assert_eq!(Filter::new(&first, true, NOW_MS), Filter::EVERY_STATE);
+        assert_eq!(Filter::new(&first, NOW_MS), Filter::EVERY_STATE);
     }
 }

@@ -15,8 +15,8 @@ request! {
         /// If this equals `uid`, all messages have the `channel_id` of their conversation, including those that the
         /// user has received.
         login_uid: String,
-        /// Above 0: only conversations with messages that were not read. With `conversation.exact`, send the largest
-        /// `version` of earlier responses, to also get the conversations whose state has changed since.
+        /// Above 0: only conversations with messages that were not read. Send the largest `version` of earlier
+        /// responses, to also get the conversations whose state has changed since.
         version: i64 as "int64",
         /// Last sequence that the client has of each channel: entries `channel:type:sequence`, separated by `|`.
         last_msg_seqs: String,
@@ -31,11 +31,10 @@ request! {
         page: i64,
         /// Conversations on a page, at most 500. 0 means 100.
         page_size: i64,
-        /// With `conversation.exact` and a `version`: also return conversations that were deleted or left, with
-        /// `removed`.
+        /// With a `version`: also return conversations that were deleted or left, with `removed`.
         include_removed: bool,
-        /// Leave out stream messages that have not ended, as the SDKs for phones require. Default:
-        /// `channel.omitOpenStreams`.
+        /// Leave out stream messages that have not ended, as the SDKs for phones require. Default: while the user
+        /// has a connection that gets no events.
         omit_open_streams: Option<bool>,
     }
 }
@@ -51,6 +50,9 @@ request! {
         cursor: String,
         /// Conversations on a page, at most 500. 0 means 100. Later pages have the size of the first.
         limit: u32,
+        /// Leave out stream messages that have not ended, as the SDKs for phones require. Default: while the user
+        /// has a connection that gets no events.
+        omit_open_streams: Option<bool>,
     }
 }
 
@@ -80,8 +82,8 @@ request! {
         channels: Vec<RequestedChannel>,
         /// Number of newest messages to return for each channel. 0 means 15.
         msg_count: i64,
-        /// Leave out stream messages that have not ended, as the SDKs for phones require. Default:
-        /// `channel.omitOpenStreams`.
+        /// Leave out stream messages that have not ended, as the SDKs for phones require. Default: while the user
+        /// has a connection that gets no events.
         omit_open_streams: Option<bool>,
     }
 }
@@ -114,8 +116,8 @@ request! {
         msg_count: i64,
         /// 1: return the newest messages, newest first. Otherwise return the oldest ones.
         order_by_last: i64,
-        /// Leave out stream messages that have not ended, as the SDKs for phones require. Default:
-        /// `channel.omitOpenStreams`.
+        /// Leave out stream messages that have not ended, as the SDKs for phones require. Default: while the user
+        /// has a connection that gets no events.
         omit_open_streams: Option<bool>,
     }
 }
@@ -166,7 +168,7 @@ request! {
         unread: i64,
         /// Newest sequence that the user has seen. If it is set, `unread` is ignored, and newer messages stay unread.
         read_to_msg_seq: Option<u32>,
-        /// With `conversation.exact`: the number of unread messages may also rise. Read receipts stay.
+        /// The number of unread messages may also rise. Read receipts stay.
         mark_unread: bool,
     }
 }
@@ -237,9 +239,8 @@ pub struct Conversation {
     pub offset_msg_seq: i64,
     /// Newest sequence that counts as read.
     pub readed_to_msg_seq: u32,
-    /// Time of the newest message, or of the conversation if there is no message. In `/conversation/sync` with
-    /// `conversation.exact`: the value for the next sync, which is the time of this one unless it was cut. Unit: ns
-    /// since 1970.
+    /// Time of the newest message, or of the conversation if there is no message. In `/conversation/sync`: the value
+    /// for the next sync, which is the time of this one unless it was cut. Unit: ns since 1970.
     pub version: i64,
     /// Newest messages, newest first.
     pub recents: Vec<MessageResp>,

@@ -428,6 +428,6 @@ mod tests {
         let request: MessageSend =
             decode(br#"{"payload":"aGk=","header":{"red_dot":1},"header":{"sync_once":1}}"#).unwrap();
         assert_eq!(request.payload, Blob(b"hi".to_vec()));
-        assert_eq!((request.header.red_dot, request.header.sync_once, request.header.no_persist), (1, 1, 0));
+        assert_eq!((request.header.red_dot, request.header.sync_once, request.header.no_persist), (Some(1), 1, 0));
     }
 }

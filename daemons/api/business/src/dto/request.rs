@@ -205,8 +205,8 @@ request! {
     SendHeader as "MessageHeader" in "types" {
         /// 1: not stored.
         no_persist: i64,
-        /// 1: counts as unread.
-        red_dot: i64,
+        /// 1: counts as unread. Default: 1, except for commands and messages that are not stored.
+        red_dot: Option<i64>,
         /// 1: command message.
         sync_once: i64,
     }
@@ -229,7 +229,7 @@ request! {
         channel_id: String,
         /// Channel type.
         channel_type: u8,
-        /// Expiry time. With `retention.enforceExpire`, the message is deleted after it. Unit: s.
+        /// Time after which the message is deleted; 0: never. Unit: s.
         expire: u32,
         /// Receivers of a command message, instead of a channel.
         subscribers: Vec<String>,
@@ -302,8 +302,8 @@ request! {
         pull_mode: i64 as "api.PullMode",
         /// `full` or `basic`.
         event_summary_mode: String,
-        /// Leave out stream messages that have not ended, as the SDKs for phones require. Default:
-        /// `channel.omitOpenStreams`.
+        /// Leave out stream messages that have not ended, as the SDKs for phones require. Default: while the user
+        /// has a connection that gets no events.
         omit_open_streams: Option<bool>,
     }
 }

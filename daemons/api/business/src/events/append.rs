@@ -58,12 +58,10 @@ pub async fn append(node: &dyn Node, request: MessageEvent) -> Result<AcceptedEv
     };
     let id = request.event_id.trim();
     let channel = ChannelKey::new(internal_id(kind, &request.channel_id, &from_uid), kind);
-    if node.status().enforce_expire {
-        // The cluster daemon deletes expired messages without telling the owner, which would keep storing their text.
-        let stream = find_stream(node, client_msg_no).await.map_err(|err| internal_error(APPEND_FAILED, &err))?;
-        if stream.is_some_and(|stream| stream.deleted) {
-            node.announce(Announcement::Deletion(&channel_ref(&channel)));
-        }
+    // The cluster daemon deletes expired messages without telling the owner, which would keep storing their text.
+    let stream = find_stream(node, client_msg_no).await.map_err(|err| internal_error(APPEND_FAILED, &err))?;
+    if stream.is_some_and(|stream| stream.deleted) {
+        node.announce(Announcement::Deletion(&channel_ref(&channel)));
     }
     let message_id = match request.message_idstr.unwrap_or(request.message_id).primary_range() {
         requested if requested.is_exact() => requested.literal,

@@ -14,21 +14,58 @@ use crate::limits::OPEN_STREAM_AGE_MAX;
 use crate::node::queries::channel_ref;
 use crate::node::{Node, NodeError};
 
-/// Removes the open streams from `messages`, and returns them. The stream fields must be filled in.
-pub(crate) async fn take_open_streams(
-    node: &dyn Node,
-    channel: &ChannelKey,
-    messages: &mut Vec<MessageResp>,
-) -> Result<Vec<MessageResp>, NodeError> {
-    let lacks_text =
-        |message: &MessageResp| awaits_text(message) && !is_abandoned(message, node.status().clock.now_ms());
-    let is_open = |message: &mut MessageResp| lacks_text(message) && !message.stream.as_deref().is_some_and(has_ended);
-    let open = messages.extract_if(.., is_open).collect();
-    // These have ended without a text, or between the reads of the message and of its stream.
-    for message in messages.iter_mut().filter(|message| lacks_text(message)) {
-        reload_payload(node, channel, message).await?;
+/// Leaves the open streams out of one response, if its reader must not get them.
+pub(crate) struct OpenStreamFilter<'a> {
+    uid: &'a str,
+    /// `None`: the reader's connections decide, as soon as there is an open stream.
+    omits: Option<bool>,
+}
+
+impl<'a> OpenStreamFilter<'a> {
+    /// `omits`: `omit_open_streams` of the request.
+    pub(crate) fn new(uid: &'a str, omits: Option<bool>) -> Self {
+        Self { uid, omits }
     }
-    Ok(open)
+
+    /// Removes the open streams from `messages`, and returns them. The stream fields must be filled in.
+    pub(crate) async fn take(
+        &mut self,
+        node: &dyn Node,
+        channel: &ChannelKey,
+        messages: &mut Vec<MessageResp>,
+    ) -> Result<Vec<MessageResp>, NodeError> {
+        let lacks_text =
+            |message: &MessageResp| awaits_text(message) && !is_abandoned(message, node.status().clock.now_ms());
+        if self.omits.is_none() && messages.iter().any(lacks_text) {
+            self.omits = Some(Box::pin(may_have_phone_online(node, self.uid)).await);
+        }
+        if self.omits != Some(true) {
+            return Ok(Vec::new());
+        }
+        let is_open =
+            |message: &mut MessageResp| lacks_text(message) && !message.stream.as_deref().is_some_and(has_ended);
+        let open = messages.extract_if(.., is_open).collect();
+        // These have ended without a text, or between the reads of the message and of its stream.
+        for message in messages.iter_mut().filter(|message| lacks_text(message)) {
+            reload_payload(node, channel, message).await?;
+        }
+        Ok(open)
+    }
+}
+
+/// Whether the user has a connection without events. In doubt it has one: a phone would keep the empty text for good,
+/// while a browser only misses it until its next read.
+async fn may_have_phone_online(node: &dyn Node, uid: &str) -> bool {
+    if uid.is_empty() {
+        return false;
+    }
+    match node.online_conns(vec![uid.to_owned()]).await {
+        Ok(conns) => conns.iter().any(|conn| conn.lacks_events),
+        Err(err) => {
+            tracing::debug!(%err, "cannot look up the connections of a reader");
+            true
+        }
+    }
 }
 
 /// Whether the node will write the text of a stream into this message.

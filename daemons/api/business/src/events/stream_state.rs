@@ -305,11 +305,8 @@ pub async fn sync(node: &dyn Node, request: EventSync) -> Result<SyncedEvents, A
 /// Reads the head of a channel, which waits until its overdue messages are deleted. A read of events does not wait,
 /// because sending needs it.
 async fn wait_for_overdue_deletions(node: &dyn Node, channel: &ChannelKey) -> Result<(), NodeError> {
-    if node.status().enforce_expire {
-        let head = pb::HeadQuery { channel: Some(channel_ref(channel)), after_seq: u32::MAX, ..Default::default() };
-        lookup(node, vec![pb::Query { kind: Some(pb::query::Kind::Head(head)) }]).await?;
-    }
-    Ok(())
+    let head = pb::HeadQuery { channel: Some(channel_ref(channel)), after_seq: u32::MAX, ..Default::default() };
+    lookup(node, vec![pb::Query { kind: Some(pb::query::Kind::Head(head)) }]).await.map(drop)
 }
 
 /// Reads the message of a stream, and returns whether its text was replaced, recalled or deleted.

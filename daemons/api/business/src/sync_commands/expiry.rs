@@ -184,13 +184,9 @@ impl Announcer<'_> {
     }
 }
 
-/// Announces expired messages. Without `retention.enforceExpire`, it only removes the cursors, so that the journal
-/// keeps nothing for them. Cancel-safe.
+/// Announces expired messages. Cancel-safe.
 pub async fn announce_expired(node: Arc<dyn Node>) {
     let node = &*node;
-    if !node.status().enforce_expire {
-        return remove_cursors(node).await;
-    }
     let announcer = Announcer {
         node,
         notifier: Notifier::default(),
@@ -216,18 +212,6 @@ async fn load_cursors(node: &dyn Node) -> pb::LoadCursorsReply {
             Err(err) => tracing::debug!(%err, "cannot load the cursors of expired messages"),
         }
         sleep(EXPIRY_CURSOR_INTERVAL).await;
-    }
-}
-
-async fn remove_cursors(node: &dyn Node) {
-    loop {
-        let loaded = load_cursors(node).await;
-        let cursors: Vec<_> = loaded.cursors.into_iter().map(|cursor| pb::Cursor { remove: true, ..cursor }).collect();
-        let is_removed = cursors.is_empty() || node.call(pb::SaveCursorsRequest { cursors, owner: None }).await.is_ok();
-        if is_removed && loaded.stopped_groups.is_empty() {
-            return;
-        }
-        sleep(EXPIRY_JOURNAL_POLL_TIMEOUT).await;
     }
 }
 

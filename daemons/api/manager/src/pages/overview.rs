@@ -25,7 +25,6 @@ use super::route::Route;
 use super::severity::Severity;
 use crate::lang::Lang;
 use crate::problems::issues::{Issue, pending_restart_issue};
-use crate::problems::key_notes::{self, KeyNote};
 use crate::problems::state_cache::HealthSample;
 use crate::problems::{backup, problem_list};
 use heading::{Heading, LastHourStats, build_heading};
@@ -43,7 +42,6 @@ struct OverviewPage<'a> {
     heading: Heading,
     issues: Vec<Issue>,
     pending_restart: Option<Issue>,
-    key_notes: Vec<KeyNote>,
     /// Age of the last backup. `None`: unknown, or already on the page.
     backup: Option<String>,
     getting_started: Option<GettingStarted>,
@@ -91,7 +89,6 @@ async fn show(State(pages): State<Pages>, RawQuery(query): RawQuery, headers: He
         t,
         issues,
         pending_restart: pending_restart_issue(t, status),
-        key_notes: key_notes::list(t, &state.sample),
         backup: if heading.is_first_use { None } else { backup::backup_note(t, &state.sample) },
         getting_started: heading.is_first_use.then(|| GettingStarted::new(&pages.config, status, host)),
         selected_span,

@@ -2,12 +2,12 @@
 
 use tonic::{Request, Response, Status};
 use wk_proto::api::v1::problems_server::{Problems, ProblemsServer};
-use wk_proto::api::v1::{KeyNote, ListProblemsReply, ListProblemsRequest, Problem};
+use wk_proto::api::v1::{ListProblemsReply, ListProblemsRequest, Problem};
 
+use super::Sources;
 use super::issues::Issue;
 use super::problem_list::list_all;
 use super::state_cache::{NodeSnapshot, StateCache};
-use super::{Sources, key_notes};
 use crate::lang::Lang;
 
 impl Sources {
@@ -25,7 +25,6 @@ impl Problems for Sources {
         let issues = list_all(Lang::English, self.config.node.0.into(), status.as_deref(), &sample, nodes.as_deref());
         Ok(Response::new(ListProblemsReply {
             problems: issues.into_iter().map(issue_to_proto).collect(),
-            notes: key_notes::list(Lang::English, &sample).into_iter().map(note_to_proto).collect(),
             incomplete: nodes.is_none() || sample.reports.is_empty(),
         }))
     }
@@ -33,8 +32,4 @@ impl Problems for Sources {
 
 fn issue_to_proto(Issue { key, node, is_urgent, title, text, .. }: Issue) -> Problem {
     Problem { key: key.to_string(), node, critical: is_urgent, title, text }
-}
-
-fn note_to_proto(key_notes::KeyNote { key, title, text }: key_notes::KeyNote) -> KeyNote {
-    KeyNote { key: key.into(), title: title.into(), text }
 }

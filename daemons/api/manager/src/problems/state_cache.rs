@@ -22,7 +22,6 @@ use wk_proto::node::v1::State;
 use wk_proto::plugin::v1 as plugin;
 use wk_proto::supervisor::v1::{Event, EventsRequest, InstanceStatus, Snapshot, StatusRequest};
 use wk_rpc::{InstanceRow, Table};
-use wk_telemetry::NeededKey;
 use wk_types::{Daemon, NodeId, Pool};
 
 use super::Sources;
@@ -72,8 +71,6 @@ pub(crate) struct NodeHealth {
     pub(crate) node: u32,
     /// `None`: the node has no supervisor, or it did not answer.
     pub(crate) status: Option<Snapshot>,
-    /// Keys that are off, although a request has needed them.
-    pub(crate) needed_keys: Vec<NeededKey>,
     /// A process has recently lost webhook events.
     pub(crate) has_lost_events: bool,
     pub(crate) free_bytes: Option<u64>,
@@ -344,8 +341,7 @@ async fn failing_plugins(sources: &Sources) -> Vec<FailingPlugin> {
 }
 
 async fn fetch_reports(sources: &Sources) -> Option<Vec<NodeHealth>> {
-    let mut metrics = NeededKey::ALL.map(NeededKey::series_name).to_vec();
-    metrics.push(DISK_FREE_METRIC.into());
+    let mut metrics = vec![DISK_FREE_METRIC.into()];
     metrics.extend(LAST_LOSS_METRICS.map(String::from));
     let daemons = [Daemon::Cluster, Daemon::Api, Daemon::Worker(Pool::User), Daemon::Worker(Pool::Push)];
     let request = ReportRequest {
@@ -359,15 +355,10 @@ async fn fetch_reports(sources: &Sources) -> Option<Vec<NodeHealth>> {
         node: node.0.into(),
         // The gauge is 0 until the daemon has measured it.
         free_bytes: metric_sum(&report, DISK_FREE_METRIC).filter(|bytes| *bytes > 0),
-        needed_keys: needed_keys(&report),
         has_lost_events: has_lost_events(&report),
         status: report.status,
     });
     Some(reports.collect())
-}
-
-fn needed_keys(report: &NodeReport) -> Vec<NeededKey> {
-    NeededKey::ALL.into_iter().filter(|key| metric_sum(report, &key.series_name()).is_some()).collect()
 }
 
 fn has_lost_events(report: &NodeReport) -> bool {

@@ -61,23 +61,6 @@ texts! {
     token_auth_disabled = "Anybody can sign in as anybody", "任何人都能以任何身份登录";
     token_auth_disabled_text = "tokenAuthOn is off although mode is release: clients need no token.",
         "mode 为 release，但 tokenAuthOn 已关闭：客户端无需令牌。";
-    expire_ignored = "Messages with expire are not deleted", "带 expire 的消息不会被删除";
-    expire_ignored_text(key) =
-        "To delete them, set {key}: true on every node, and run wkctl reload --apply. This also deletes the expired \
-         messages that are already stored.",
-        "如需删除，请在每个节点上设置 {key}: true，然后运行 wkctl reload --apply。已存储的过期消息也会被删除。";
-    mute_ignored = "Webhooks do not say who has muted a chat", "Webhook 未注明谁设置了免打扰";
-    mute_ignored_text(key) =
-        "To stop pushes for muted chats, set {key}: true on every node, and run wkctl reload --apply. Your backend \
-         must then skip the muted_uids of msg.offline.",
-        "如需停止免打扰会话的推送，请在每个节点上设置 {key}: true，然后运行 wkctl reload --apply。\
-         业务后端需跳过 msg.offline 中的 muted_uids。";
-    mark_unread_ignored = "mark_unread is ignored", "mark_unread 被忽略";
-    mark_unread_ignored_text(key) =
-        "To mark chats as unread, set {key}: true on every node, and run wkctl reload --apply. Then only messages \
-         with red_dot count as unread.",
-        "如需将会话标为未读，请在每个节点上设置 {key}: true，然后运行 wkctl reload --apply。\
-         此后只有带 red_dot 的消息计为未读。";
     run_wkctl_status(host) = "Clients stay connected. For details, run wkctl status on {host}.",
         "客户端保持连接。可在 {host} 上运行 wkctl status 了解详情。";
     disk_almost_full = "The disk is almost full", "磁盘即将写满";

@@ -19,8 +19,7 @@ use crate::limits::MEMBER_CACHE_TTL;
     request_body = MessageSync,
     responses((status = 200, body = SyncedMessages), (status = 400, body = Problem), (status = 403, body = Problem),
         (status = 503, body = Problem)))]
-pub(super) async fn sync(State(api): State<Api>, StrictJson(mut params): StrictJson<MessageSync>) -> HandlerResult {
-    params.omit_open_streams.get_or_insert(api.config.omit_open_streams);
+pub(super) async fn sync(State(api): State<Api>, StrictJson(params): StrictJson<MessageSync>) -> HandlerResult {
     authorize_login_uid(&api, &params.login_uid).await?;
     read_history(&api, params).await
 }

@@ -34,7 +34,7 @@ use wk_business::reactions::{self, ReactionChange};
 use wk_business::{extras, offline_commands, plugins};
 use wk_config::Secret;
 use wk_token::UserTokenKeys;
-use wk_types::{ChannelKey, ChannelType};
+use wk_types::{ChannelKey, ChannelType, DeviceFlag};
 
 use super::access::{authorize_channel_read, read_history};
 use super::addresses::RouteQuery;
@@ -51,11 +51,9 @@ use crate::limits::{
     LIST_MEMBER_CACHE_TTL,
 };
 
-mod client_kind;
 mod failed_logins;
 mod rate_limit;
 
-use client_kind::ClientKind;
 use failed_logins::FailedLogins;
 use rate_limit::{InFlightLimiter, RateLimiter};
 
@@ -79,6 +77,22 @@ struct AuthState {
 /// The authenticated user.
 #[derive(Debug, Clone)]
 pub(super) struct AuthUser(String);
+
+/// Default of `omit_open_streams` for a client. `None`: the user's connections decide.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct OmitOpenStreams(Option<bool>);
+
+impl OmitOpenStreams {
+    /// A phone may read before it connects. Its flag is not enough, because many backends store the same token for all
+    /// devices. Browsers send `Origin`.
+    fn for_client(device_flag: DeviceFlag, headers: &HeaderMap) -> Self {
+        Self(if headers.contains_key(header::ORIGIN) {
+            Some(false)
+        } else {
+            (device_flag == DeviceFlag::APP).then_some(true)
+        })
+    }
+}
 
 /// Creates the routes. Requests of clients have their own limits, so they cannot block backends.
 pub fn router(api: &Api, thread_pool: ThreadPool) -> Router {
@@ -166,8 +180,8 @@ async fn authenticate(State((api, auth)): State<(Api, Arc<AuthState>)>, mut requ
     match authenticate_user(&*api.node, &uid, &token, &auth.keys).await {
         Ok(device_flag) => {
             auth.failed_logins.record(address, (&uid, &token), true);
-            let kind = ClientKind::detect(device_flag, request.headers());
-            request.extensions_mut().insert(kind);
+            let default = OmitOpenStreams::for_client(device_flag, request.headers());
+            request.extensions_mut().insert(default);
         }
         Err(err) => {
             if matches!(err, ApiError::Coded(ErrorCode::Unauthorized, _)) {
@@ -230,7 +244,7 @@ fn mark_if_clamped(requested: i64, max: i64, count: usize) {
 pub(super) async fn sync_conversations(
     State(api): State<Api>,
     Extension(AuthUser(uid)): Extension<AuthUser>,
-    Extension(kind): Extension<ClientKind>,
+    Extension(OmitOpenStreams(omit_default)): Extension<OmitOpenStreams>,
     Utf8Body(body): Utf8Body,
 ) -> HandlerResult {
     let params: ConversationSync = parse_body(&body).await?;
@@ -240,25 +254,20 @@ pub(super) async fn sync_conversations(
     if names.len() > CLIENT_SYNC_NAMES_MAX && names.split('|').nth(CLIENT_SYNC_NAMES_MAX).is_some() {
         return Err(ApiError::TooLarge);
     }
-    // COMPAT: without `conversation.exact`, no page means the first one.
-    let page = if api.config.exact_conversations { params.page } else { params.page.max(1) };
     // A phone whose first sync was empty has no version, although live messages have given it chats.
-    let lacks_version = api.config.exact_conversations && page <= 0 && params.version <= 0 && !names.is_empty();
+    let lacks_version = params.page <= 0 && params.version <= 0 && !names.is_empty();
     let request = ConversationSync {
         version: if lacks_version { conversations::UNKNOWN_VERSION } else { params.version },
         login_uid: uid.clone(),
         uid: uid.clone(),
         msg_count: params.msg_count.min(CLIENT_RECENT_MESSAGES_MAX),
-        omit_open_streams: params.omit_open_streams.or(Some(kind.omits_open_streams(&api.config.clients))),
-        page,
+        omit_open_streams: params.omit_open_streams.or(omit_default),
         page_size: clamp_page_size(params.page_size),
         ..params
     };
     let found = conversations::sync(&*api.node, &api.read_permits, api.config.conversations_max, request).await?;
-    if page > 0 {
-        // Page 0 asks for all conversations.
-        let requested_count = if params.page > 0 { params.page_size } else { i64::MAX };
-        mark_if_clamped(requested_count, clamp_page_size(params.page_size), found.len());
+    if params.page > 0 {
+        mark_if_clamped(params.page_size, clamp_page_size(params.page_size), found.len());
     }
     for conversation in &found {
         mark_if_clamped(params.msg_count, CLIENT_RECENT_MESSAGES_MAX, conversation.recents.len());
@@ -279,11 +288,11 @@ pub(super) async fn sync_conversations(
 pub(super) async fn sync_messages(
     State(api): State<Api>,
     Extension(AuthUser(uid)): Extension<AuthUser>,
-    Extension(kind): Extension<ClientKind>,
+    Extension(OmitOpenStreams(omit_default)): Extension<OmitOpenStreams>,
     Utf8Body(body): Utf8Body,
 ) -> HandlerResult {
     let mut params: MessageSync = parse_body(&body).await?;
-    params.omit_open_streams.get_or_insert(kind.omits_open_streams(&api.config.clients));
+    params.omit_open_streams = params.omit_open_streams.or(omit_default);
     read_history(&api, MessageSync { login_uid: uid, limit: clamp_page_size(params.limit), ..params }).await
 }
 
@@ -494,4 +503,17 @@ pub(super) async fn acknowledge_commands(
     }
     let params: CommandSyncAck = parse_body(&body).await?;
     ok(&offline_commands::acknowledge(&*api.node, CommandSyncAck { uid, ..params }).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn browser_with_the_token_of_a_phone_gets_open_streams() {
+        let browser = HeaderMap::from_iter([(header::ORIGIN, "null".try_into().unwrap())]);
+        assert_eq!(OmitOpenStreams::for_client(DeviceFlag::APP, &browser).0, Some(false));
+        assert_eq!(OmitOpenStreams::for_client(DeviceFlag::APP, &HeaderMap::new()).0, Some(true));
+        assert_eq!(OmitOpenStreams::for_client(DeviceFlag(2), &HeaderMap::new()).0, None);
+    }
 }

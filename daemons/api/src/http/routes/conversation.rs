@@ -20,8 +20,7 @@ use super::{Api, HandlerResult, Utf8Body, ok, parse_body, parse_or_malformed};
     request_body = ConversationSync,
     responses((status = 200, body = Vec<Conversation>), (status = 400, body = Problem)))]
 pub(super) async fn sync(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
-    let mut request: ConversationSync = parse_body(&body).await?;
-    request.omit_open_streams.get_or_insert(api.config.omit_open_streams);
+    let request: ConversationSync = parse_body(&body).await?;
     ok(&conversations::sync(&*api.node, &api.read_permits, api.config.conversations_max, request).await?)
 }
 
@@ -38,8 +37,7 @@ pub(super) async fn list(State(api): State<Api>, Utf8Body(body): Utf8Body) -> Ha
     request_body = SyncByChannelsRequest,
     responses((status = 200, body = Vec<Conversation>), (status = 400, body = Problem)))]
 pub(super) async fn sync_by_channels(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
-    let mut request: SyncByChannelsRequest = parse_body(&body).await?;
-    request.omit_open_streams.get_or_insert(api.config.omit_open_streams);
+    let request: SyncByChannelsRequest = parse_body(&body).await?;
     ok(&conversations::sync_channels(&*api.node, &api.read_permits, request).await?)
 }
 
@@ -47,8 +45,7 @@ pub(super) async fn sync_by_channels(State(api): State<Api>, Utf8Body(body): Utf
 #[utoipa::path(post, path = "/conversation/syncMessages", tag = "conversation", request_body = RecentMessagesRequest,
     responses((status = 200, body = Vec<RecentMessages>), (status = 400, body = Problem)))]
 pub(super) async fn sync_messages(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
-    let mut request: RecentMessagesRequest = parse_or_malformed(&body).await?;
-    request.omit_open_streams.get_or_insert(api.config.omit_open_streams);
+    let request: RecentMessagesRequest = parse_or_malformed(&body).await?;
     ok(&conversations::sync_messages(&*api.node, &api.read_permits, request).await?)
 }
 
@@ -98,13 +95,7 @@ pub(super) async fn change_settings(
     }
     let channel =
         authorize_standing(&*api.node, &request.uid, &request.channel_id, request.channel_type, standing).await?;
-    let settings = change.apply(&*api.node, &api.read_permits, &channel).await?;
-    // The response has 0 if the request has ended the mute, or has a time in the past.
-    let is_mute = request.muted_until.is_some() && settings.muted_until != 0;
-    if is_mute && let Some(key) = api.config.webhook.key_needed_by_mute(channel.kind) {
-        key.report();
-    }
-    ok(&settings)
+    ok(&change.apply(&*api.node, &api.read_permits, &channel).await?)
 }
 
 /// All chats that a user has muted or pinned.

@@ -79,8 +79,7 @@ pub(super) async fn event_sync(State(api): State<Api>, Utf8Body(body): Utf8Body)
 #[utoipa::path(post, path = "/channel/messagesync", tag = "message", request_body = MessageSync,
     responses((status = 200, body = SyncedMessages), (status = 400, body = Problem)))]
 pub(super) async fn sync(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
-    let mut request: MessageSync = parse_body(&body).await?;
-    request.omit_open_streams.get_or_insert(api.config.omit_open_streams);
+    let request: MessageSync = parse_body(&body).await?;
     ok(&history::sync(&*api.node, request).await?)
 }
 

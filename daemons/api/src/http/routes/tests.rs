@@ -230,8 +230,6 @@ impl Node for FakeNode {
             feature_level: wk_types::features::LEVEL_NEWEST,
             content_epoch: self.content_epoch.load(Ordering::Relaxed),
             clock: ClusterClock::default(),
-            exact_conversations: false,
-            enforce_expire: false,
         }
     }
 
@@ -257,8 +255,13 @@ impl Node for FakeNode {
 
     async fn online_conns(&self, _: Vec<String>) -> Result<Vec<worker::OnlineConn>, NodeError> {
         self.fail_if_set()?;
-        let conn =
-            |uid: &str, flag| worker::OnlineConn { uid: uid.into(), device_flag: flag, device_level: 1, conn: 1 };
+        let conn = |uid: &str, flag| worker::OnlineConn {
+            uid: uid.into(),
+            device_flag: flag,
+            device_level: 1,
+            conn: 1,
+            lacks_events: false,
+        };
         Ok(vec![conn("u2", 0), conn("u1", 1), conn("u1", 2)])
     }
 

@@ -371,10 +371,10 @@ SCENARIOS: dict[str, list[Step]] = {
             {"body.0.recents.0.message_seq": 11, "body.0.recents.1": None},
         ),
         expect(post("/channel/subscriber_add", {"channel_id": "inbox_a", "subscribers": ["inbox_v"]}), OK),
-        talk("inbox_v", [("inbox_a", 0, 11)]),
-        talk("inbox_v", [], only_unread=1),
+        talk("inbox_v", [("inbox_a", 11, 11)]),
         message("inbox_a", 2, "by a member", "inbox_v"),
         talk("inbox_v", [("inbox_a", 0, 12)]),
+        talk("inbox_v", [], only_unread=1),
         talk("inbox_u", [("inbox_a", 2, 12)]),
         expect(
             post("/channel/subscriber_remove", {"channel_id": "inbox_a", "channel_type": 2, "subscribers": ["inbox_u"]}), OK

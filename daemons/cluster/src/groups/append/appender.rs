@@ -7,10 +7,9 @@ use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::messages::command::HEADER_BYTES;
 use wk_cluster_state::messages::state_machine::{check_channel_id, check_messages};
 use wk_link::codec::Reader;
-use wk_link::record::{ChannelBatch, is_refusal};
+use wk_link::record::ChannelBatch;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Code;
-use wk_telemetry::NeededKey;
 use wk_types::Bucket;
 use wk_types::limits::APPEND_CHANNELS_MAX;
 
@@ -29,8 +28,6 @@ pub struct Appender {
     shards: Shards,
     fences: Fences,
     write_gate: Arc<WriteGate>,
-    /// Value of `retention.enforceExpire`.
-    enforce_expire: bool,
     metrics: Metrics,
 }
 
@@ -44,13 +41,11 @@ struct CheckedFrame {
 struct ValidBatch {
     bucket: Bucket,
     message_count: usize,
-    /// Number of messages that have `expire`, without proposed refusals.
-    expiring_count: usize,
 }
 
 impl Appender {
-    pub fn new(shards: Shards, write_gate: Arc<WriteGate>, enforce_expire: bool, metrics: Metrics) -> Self {
-        Self { shards, fences: Fences::default(), write_gate, enforce_expire, metrics }
+    pub fn new(shards: Shards, write_gate: Arc<WriteGate>, metrics: Metrics) -> Self {
+        Self { shards, fences: Fences::default(), write_gate, metrics }
     }
 
     /// Decides whether this node accepts writes, of messages and of other data.
@@ -79,12 +74,7 @@ impl Appender {
         let pending = Arc::new(PendingAppend::new(frames.len(), response));
         for (index, checked) in frames.into_iter().enumerate() {
             match self.check_owner(checked.check_result, request.owner.as_ref()) {
-                Ok(ValidBatch { bucket, message_count, expiring_count }) => {
-                    if !self.enforce_expire {
-                        for _ in 0..expiring_count {
-                            NeededKey::EnforceExpire.report();
-                        }
-                    }
+                Ok(ValidBatch { bucket, message_count }) => {
                     let reply_to = ReplyTo::Append(Arc::clone(&pending), index);
                     self.shards.started_channel_group(bucket).push(Item {
                         frame: checked.frame,
@@ -148,7 +138,5 @@ fn check_batch(batch: &ChannelBatch<'_>, frame_bytes: usize) -> Result<ValidBatc
         return Err(RequestRefusal::too_large("batch of the channel is larger than an entry"));
     }
     let bucket = check_channel_id(batch.channel_id)?;
-    let messages = check_messages(batch)?;
-    let expiring = messages.iter().filter(|(message, bytes)| message.expire != 0 && !is_refusal(message, bytes));
-    Ok(ValidBatch { bucket, message_count: messages.len(), expiring_count: expiring.count() })
+    Ok(ValidBatch { bucket, message_count: check_messages(batch)?.len() })
 }

@@ -8,18 +8,16 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio_util::sync::CancellationToken;
-use wk_cluster_state::cluster::ClusterState;
 use wk_cluster_state::error::RequestRefusal;
 use wk_cluster_state::group::GroupPlacement;
-use wk_cluster_state::messages::command::{BASE_VERSION, CHAT_STATE_VERSION, COUNTS_VERSION, TRACK_SENDERS_VERSION};
 use wk_cluster_state::messages::response::ChannelResult;
 use wk_link::codec::Reader;
 use wk_os::clock::unix_ms;
 use wk_raft::{AppliedProposal, Group, ProposeError};
-use wk_types::features::{LEVEL_CHAT_STATE, LEVEL_CONVERSATIONS, LEVEL_COUNTS};
 
 use super::pending::PendingAppend;
 use super::queue::{Item, PreparedEntry, Queue, ReplyTo};
+use crate::groups::versions::CommandVersions;
 use crate::limits::ENTRIES_IN_FLIGHT_MAX;
 use crate::metrics::{Metrics, RefusalReason};
 
@@ -29,7 +27,7 @@ use crate::metrics::{Metrics, RefusalReason};
 pub struct ChannelGroup {
     placement: GroupPlacement,
     metrics: Metrics,
-    cluster_state: ClusterState,
+    versions: CommandVersions,
     state: Mutex<State>,
     /// Wakes the task when there is work, when a proposed entry has a result, or when the group closes.
     wake: Notify,
@@ -58,11 +56,11 @@ struct State {
 
 impl ChannelGroup {
     /// Creates a group that is not open yet.
-    pub fn new(placement: GroupPlacement, metrics: Metrics, cluster_state: ClusterState) -> Self {
+    pub fn new(placement: GroupPlacement, metrics: Metrics, versions: CommandVersions) -> Self {
         Self {
             placement,
             metrics,
-            cluster_state,
+            versions,
             state: Mutex::default(),
             wake: Notify::new(),
             in_flight: AtomicUsize::new(0),
@@ -241,14 +239,8 @@ impl ChannelGroup {
     }
 
     fn next_entry(&self) -> Option<PreparedEntry> {
-        let version = match self.cluster_state.feature_level() {
-            LEVEL_COUNTS.. => COUNTS_VERSION,
-            LEVEL_CHAT_STATE.. => CHAT_STATE_VERSION,
-            LEVEL_CONVERSATIONS.. => TRACK_SENDERS_VERSION,
-            _ => BASE_VERSION,
-        };
         let entry_items = self.state.lock().queue.pop_entry_items()?;
-        let entry = entry_items.into_entry(version, unix_ms());
+        let entry = entry_items.into_entry(self.versions.append(), unix_ms());
         self.metrics.queue_messages.sub(i64::try_from(entry.message_count).unwrap_or(0));
         Some(entry)
     }

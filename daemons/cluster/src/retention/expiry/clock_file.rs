@@ -46,19 +46,11 @@ impl ClockFile {
         Ok(ExpiryClock::new(newest_ms.map_or(started, |unix_ms| ClockReading { unix_ms, ..ClockReading::default() })))
     }
 
-    pub(super) async fn save(&self, clock: ExpiryClock) {
-        self.write(move |path| file::replace(path, MODE_DEFAULT, serde_json::to_vec(&clock)?)).await;
-    }
-
-    /// Removes the file, which would get outdated while the clock is not watched.
-    pub(super) async fn remove(&self) {
-        self.write(|path| file::ignore_not_found(std::fs::remove_file(path))).await;
-    }
-
     /// A failure is only logged, because an outdated file can only delay deletions.
-    async fn write(&self, write: impl FnOnce(&Path) -> std::io::Result<()> + Send + 'static) {
+    pub(super) async fn save(&self, clock: ExpiryClock) {
         let path = self.0.clone();
-        if let Ok(Err(err)) = spawn_blocking(move || write(&path)).await {
+        let write = move || file::replace(&path, MODE_DEFAULT, serde_json::to_vec(&clock)?);
+        if let Ok(Err(err)) = spawn_blocking(write).await {
             tracing::warn!(%err, path = %self.0.display(), "cannot update the clock for expiring messages");
         }
     }

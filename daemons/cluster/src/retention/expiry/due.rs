@@ -8,7 +8,7 @@ use wk_cluster_state::messages::expiry_index::{self, ExpiryEntry};
 use wk_cluster_state::messages::message_log::{MessageLog, decode_message};
 use wk_cluster_state::messages::read::read_channel;
 use wk_proto::cluster::v1 as pb;
-use wk_store::DataDb;
+use wk_store::{DataDb, GroupId};
 use wk_types::Bucket;
 
 use super::clock::ExpiryClock;
@@ -37,11 +37,16 @@ pub(super) struct DueMessages {
 /// Reads one page of the index, from the key `from` on.
 pub(super) fn find_due(
     db: &DataDb,
+    group: GroupId,
     bucket: Bucket,
     from: &[u8],
     clock: &ExpiryClock,
 ) -> Result<DuePage, RequestRefusal> {
     let mut page = DuePage::default();
+    // COMPAT: a new node only assumes that its cluster has enforced `expire`.
+    if !expiry_index::is_converted(db, group)? && !expiry_index::was_enforced(db, bucket)? {
+        return Ok(page);
+    }
     let mut by_channel: BTreeMap<u64, Vec<ExpiryEntry>> = BTreeMap::new();
     let mut row_count = 0;
     expiry_index::scan(db, bucket, from, |entry| {

@@ -401,7 +401,7 @@ mod tests {
         assert_eq!(
             [old.bootstrap_command(), ClusterLayout::raise_features_command(features::LEVEL_SINGLE_NODE_AUTO)]
                 .map(|command| describe_command(&command)),
-            ["groups 4, features 1", "features 11"]
+            ["groups 4, features 1", "features 12"]
         );
         assert_eq!([&[3, 1][..], &[], &[1, 1, 9]].map(describe_command), ["", "", ""]);
         assert!(apply(old.bootstrap_command()).unwrap());

@@ -9,7 +9,7 @@ use wk_link::impl_body;
 use wk_proto::cluster::v1::MessageChange;
 
 use super::counts::backfill::CountBackfill;
-use super::expiry_index::ExpiryIndexChange;
+use super::expiry_index::{ExpiryIndexChange, OldRows};
 
 /// Version of commands and responses. A state machine stops at a command of a newer version: if it skipped the command,
 /// its state would differ from that of the other nodes.
@@ -34,6 +34,11 @@ pub const CHAT_STATE_VERSION: u8 = 8;
 /// Version of appends and backfills that switch on the [counts](super::counts) of their group. Used only after the
 /// cluster has enabled the feature.
 pub const COUNTS_VERSION: u8 = 9;
+/// Version of commands at feature level 12. Imports index no expiring messages. The first such command of a group
+/// [converts](super::expiry_index) its index of expiring messages, and keeps the rows.
+pub const EXPIRY_VERSION: u8 = 10;
+/// Like [`EXPIRY_VERSION`], but the conversion drops the rows.
+pub const NEW_EXPIRY_VERSION: u8 = 11;
 /// Size of the header before the body. Unit: bytes.
 pub const HEADER_BYTES: usize = 10;
 
@@ -273,8 +278,8 @@ pub enum CommandError {
     Malformed,
 }
 
-/// Begins an append command of [`BASE_VERSION`], [`TRACK_SENDERS_VERSION`], [`CHAT_STATE_VERSION`] or
-/// [`COUNTS_VERSION`]. The caller adds the frames.
+/// Begins an append command of [`BASE_VERSION`], [`TRACK_SENDERS_VERSION`], or from [`CHAT_STATE_VERSION`] on. The
+/// caller adds the frames.
 pub fn begin_append(version: u8, now_ms: i64, capacity: usize) -> BytesMut {
     let mut out = BytesMut::with_capacity(HEADER_BYTES + capacity);
     put_header(&mut out, version, KIND_APPEND, now_ms);
@@ -303,14 +308,14 @@ pub fn encode_journaled_delete(delete: &Delete<'_>, deleted: &DeletedRecords<'_>
     out.freeze()
 }
 
-/// Converts an encoded command to [`CHAT_STATE_VERSION`]. A deletion or edit must be a journaled one.
+/// Converts an encoded command to a version from [`CHAT_STATE_VERSION`] on. A deletion or edit must be a journaled one.
 ///
 /// # Panics
 /// `command` has no header.
-pub fn with_chat_state(command: &[u8], now_ms: i64) -> Bytes {
+pub fn with_version(version: u8, command: &[u8], now_ms: i64) -> Bytes {
     let ([_, kind, ..], body) = command.split_first_chunk::<HEADER_BYTES>().expect("a command has a header");
     let mut out = BytesMut::with_capacity(command.len());
-    put_header(&mut out, CHAT_STATE_VERSION, *kind, now_ms);
+    put_header(&mut out, version, *kind, now_ms);
     out.put_slice(body);
     out.freeze()
 }
@@ -324,6 +329,15 @@ pub(super) fn chat_state_time_ms(command: &[u8]) -> Option<i64> {
 /// Whether a command has [`COUNTS_VERSION`] or a later one.
 pub(super) fn enables_counts(command: &[u8]) -> bool {
     command.first().is_some_and(|version| *version >= COUNTS_VERSION)
+}
+
+/// What a command does with an index of expiring messages that is not converted yet. `None`: it is of a lower level.
+pub(super) fn old_expiry_rows(command: &[u8]) -> Option<OldRows> {
+    match *command.first()? {
+        EXPIRY_VERSION => Some(OldRows::Keep),
+        NEW_EXPIRY_VERSION => Some(OldRows::Drop),
+        _ => None,
+    }
 }
 
 /// Encodes a command that adds the counts of older data.
@@ -412,7 +426,7 @@ fn put_header(out: &mut BytesMut, version: u8, kind: u8, now_ms: i64) {
 pub fn decode(command: &[u8]) -> Result<Command<'_>, CommandError> {
     let mut reader = Reader::new(command);
     match reader.u8("version") {
-        Ok(version @ BASE_VERSION..=COUNTS_VERSION) => {
+        Ok(version @ BASE_VERSION..=NEW_EXPIRY_VERSION) => {
             decode_body(&mut reader, version).map_err(|_| CommandError::Malformed)
         }
         Ok(version) => Err(CommandError::UnsupportedVersion(version)),
@@ -548,7 +562,7 @@ mod tests {
             let command = encode_cursors(version, [change.clone()].into_iter());
             assert_eq!(decode(&command), Ok(Command::SaveCursors { changes: vec![change.clone()], save_summary }));
         }
-        assert_eq!(decode(&[10, 1]), Err(CommandError::UnsupportedVersion(10)));
+        assert_eq!(decode(&[12, 1]), Err(CommandError::UnsupportedVersion(12)));
         assert_eq!(decode(&[]), Err(CommandError::Malformed));
         assert_eq!(decode(&[BASE_VERSION, 77, 0, 0, 0, 0, 0, 0, 0, 0]), Err(CommandError::Malformed));
     }

@@ -1,17 +1,22 @@
 //! Index of the messages that have the field `expire`, sorted by deadline within each bucket.
 //!
-//! The state machine writes it whatever the configuration says, because all replicas must be equal. It never compares a
-//! deadline with a clock. The leader does that, and proposes ordinary deletions. A row may outlive its message.
+//! The state machine never compares a deadline with a clock. The leader does that, and proposes ordinary deletions. A
+//! row may outlive its message.
+//!
+//! COMPAT: below feature level 12, the rows were also written for messages whose `expire` had no effect. So the first
+//! command of that level *converts* the index of its group. It keeps these rows only if both the leader and the
+//! [data](was_enforced) say that they were enforced.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use wk_link::impl_body;
-use wk_store::keys::{self, IdxKey};
-use wk_store::{Batch, Cf, ChannelNumber, DataDb, Direction, StoreError};
+use wk_store::keys::{self, IdxKey, SysKind};
+use wk_store::{Batch, Cf, ChannelNumber, DataDb, Direction, GroupId, StoreError};
 use wk_types::{BUCKETS, Bucket};
 
 use super::rows::row;
+use crate::group::GroupPlacement;
 
 /// Value of an [`idx_expiry`](keys::idx_expiry) row.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,20 +68,29 @@ pub fn end_of_second_ms(time_s: i64) -> i64 {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ExpiryIndexChange {
     pub bucket: u16,
-    /// Messages from before feature level 10.
+    /// COMPAT: messages from before feature level 10, which releases 0.6 and 0.7 have added.
     pub added: Vec<ExpiryEntry>,
     /// Messages that are gone.
     pub removed: Vec<ExpiryEntry>,
-    /// With `added`, the index covers all messages of the bucket.
+    /// COMPAT: with `added`, the index covers all messages of the bucket.
     pub completes_backfill: bool,
 }
 
 impl_body!(ExpiryIndexChange: bucket, added, removed, completes_backfill);
 
+/// What the conversion does with the rows from below feature level 12.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum OldRows {
+    Keep,
+    Drop,
+}
+
 /// Changes the index, and collects the deadlines of the current batch for the [`ExpirySchedule`].
 #[derive(Debug, Default)]
 pub(super) struct ExpiryWriter {
     deadlines: Vec<(Bucket, i64)>,
+    /// Buckets whose backfill the current batch completes.
+    backfilled: Vec<Bucket>,
 }
 
 impl ExpiryWriter {
@@ -90,11 +104,34 @@ impl ExpiryWriter {
         change.removed.iter().for_each(|entry| batch.delete(Cf::Idx, entry.key(bucket)));
         if change.completes_backfill {
             batch.put(Cf::Idx, keys::idx_expiry_backfilled(bucket), []);
+            self.backfilled.push(bucket);
         }
+    }
+
+    pub(super) fn convert(
+        &self,
+        db: &DataDb,
+        batch: &mut Batch,
+        placement: GroupPlacement,
+        old_rows: OldRows,
+    ) -> Result<(), StoreError> {
+        batch.put(Cf::Sys, keys::sys(SysKind::Expiry, placement.group), []);
+        for bucket in placement.buckets() {
+            if old_rows == OldRows::Keep && (self.backfilled.contains(&bucket) || was_enforced(db, bucket)?) {
+                continue;
+            }
+            // Each deleted range slows down reads until a compaction removes it.
+            if self.deadlines.iter().any(|(written, _)| *written == bucket) || has_rows(db, bucket)? {
+                let [from, to] = key_range(bucket);
+                batch.delete_range(Cf::Idx, from, to);
+            }
+        }
+        Ok(())
     }
 
     /// Call it when the batch can be read.
     pub(super) fn publish(&mut self, schedule: &ExpirySchedule) {
+        self.backfilled.clear();
         self.deadlines.drain(..).for_each(|(bucket, deadline_ms)| schedule.add(bucket, deadline_ms));
     }
 }
@@ -131,6 +168,38 @@ impl ExpirySchedule {
     }
 }
 
+/// Whether the index of a group is converted to feature level 12.
+pub fn is_converted(db: &DataDb, group: GroupId) -> Result<bool, StoreError> {
+    Ok(db.get(Cf::Sys, keys::sys(SysKind::Expiry, group))?.is_some())
+}
+
+/// Whether release 0.6 or 0.7 has ever deleted the expired messages of a bucket. It then ran a backfill first.
+pub fn was_enforced(db: &DataDb, bucket: Bucket) -> Result<bool, StoreError> {
+    Ok(db.get(Cf::Idx, keys::idx_expiry_backfilled(bucket))?.is_some())
+}
+
+/// Whether the index of a group has rows from below feature level 12.
+pub fn needs_conversion(db: &DataDb, placement: GroupPlacement) -> Result<bool, StoreError> {
+    if !is_converted(db, placement.group)? {
+        for bucket in placement.buckets() {
+            if has_rows(db, bucket)? {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}
+
+fn has_rows(db: &DataDb, bucket: Bucket) -> Result<bool, StoreError> {
+    let [from, to] = key_range(bucket);
+    Ok(!db.range(Cf::Idx, from, to, Direction::Forward, 1)?.is_empty())
+}
+
+/// First key of the index of a bucket, and the key after its last one.
+fn key_range(bucket: Bucket) -> [[u8; 27]; 2] {
+    [0, i64::MAX].map(|deadline_ms| keys::idx_expiry(bucket, deadline_ms, ChannelNumber(0), 0))
+}
+
 /// Passes the entries of a bucket from the key `from` on to `on_entry`, until it returns false.
 pub fn scan(
     db: &DataDb,
@@ -138,7 +207,7 @@ pub fn scan(
     from: &[u8],
     mut on_entry: impl FnMut(ExpiryEntry) -> bool,
 ) -> Result<(), StoreError> {
-    let to = keys::idx_expiry(bucket, i64::MAX, ChannelNumber(0), 0);
+    let [_, to] = key_range(bucket);
     let mut outcome = Ok(());
     db.scan(Cf::Idx, from, &to, Direction::Forward, |key, value| {
         match (keys::idx_decode(key), ExpiryRow::decode(value)) {

@@ -15,7 +15,7 @@ use super::command::{self, Command, CommandError, CursorChange};
 use super::counts::CountsState;
 use super::counts::backfill::CountBackfill;
 use super::cursors::Cursors;
-use super::expiry_index::{ExpiryIndexChange, ExpirySchedule};
+use super::expiry_index::{self, ExpiryIndexChange, ExpirySchedule};
 use super::newest_id::NewestIdTracker;
 use super::reclaim::Reclaimer;
 use super::remove::{MessageRemover, TrimmedChannel};
@@ -72,6 +72,8 @@ struct State {
     refused_id_max: MessageId,
     restores: RestoreHistory,
     counts: CountsState,
+    /// See [`expiry_index::is_converted`].
+    has_converted_expiry: bool,
     cursors: Cursors,
     /// Newest message id that was stored since the rows were read. 0: none.
     newest_id: MessageId,
@@ -147,6 +149,7 @@ impl ChannelStateMachine {
             refused_id_max: self.read_number(SysKind::RefusedIdMax, 0)?.cast_signed(),
             restores,
             counts: CountsState::load(&self.db, group)?,
+            has_converted_expiry: expiry_index::is_converted(&self.db, group)?,
             cursors,
             newest_id: 0,
         })
@@ -227,6 +230,14 @@ impl ChannelStateMachine {
             let has_channels = state.next_channel_number != FIRST_CHANNEL_NUMBER;
             self.set_counts(state, if has_channels { CountsState::Backfilling } else { CountsState::Complete });
         }
+        let old_expiry_rows = command::old_expiry_rows(&entry.command);
+        if !state.has_converted_expiry
+            && let Some(old_rows) = old_expiry_rows
+        {
+            state.has_converted_expiry = true;
+            let converted = self.overlay.expiry.convert(&self.db, &mut self.batch, self.placement, old_rows);
+            converted.map_err(failed_to("read the index of expiring messages"))?;
+        }
         match command {
             Command::Append { now_ms, track_senders, frames } => self
                 .append(state, entry, now_ms, track_senders, frames)
@@ -262,7 +273,7 @@ impl ChannelStateMachine {
                 .map_err(failed_to("read rows while deleting messages")),
             Command::Import(import) => self
                 .writer(state, entry, 0, true)
-                .import(&import)
+                .import(&import, old_expiry_rows.is_none())
                 .map_err(failed_to("read rows while importing messages")),
             Command::Edit(edit) => self
                 .writer(state, entry, edit.now_ms, true)

@@ -72,6 +72,9 @@ row_kinds! {
         Events = 12 => "cluster events",
         /// Whether a channel group has the index of sequence numbers and the totals of reactions.
         Counts = 13 => SHARD_STATE,
+        /// The index of expiring messages of a channel group has only messages that must expire. The value is an empty
+        /// protobuf message.
+        Expiry = 14 => DEADLINES,
     }
 }
 

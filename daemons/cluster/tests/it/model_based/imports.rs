@@ -366,9 +366,11 @@ impl Scenario<'_> {
         let planner = TrimPlanner { settings, size_cutoff_s: None, now_s: 4_000_000_000, cutoff_s: 4_000_000_000 };
         let due = planner.plan_bucket(&self.harness.db, Bucket::for_key(&id)).expect("a bucket");
         let first = due.iter().find(|due| due.channel.id == id).map(|due| due.first_seq);
-        let first_retained =
-            model.messages.keys().rev().nth(RETAINED_COUNT - 1).filter(|seq| **seq > model.first_seq && !model.claimed);
-        prop_assert_eq!(first, first_retained.map(|seq| u64::from(*seq)), "a limit keeps messages, not sequences");
+        // Below the limit, only the sequences before the first message go.
+        let seqs = || model.messages.keys().copied();
+        let first_retained = seqs().nth_back(RETAINED_COUNT - 1).or(seqs().next()).unwrap_or(model.last.0 + 1);
+        let is_due = model.last.0 > 0 && first_retained > model.first_seq && !model.claimed;
+        prop_assert_eq!(first, is_due.then_some(u64::from(first_retained)), "a limit keeps messages, not sequences");
         Ok(())
     }
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use wk_cluster_state::messages::channel_heads::read_head;
 use wk_cluster_state::messages::command::{
     CHAT_STATE_VERSION, Delete, Edit, RemoveChannel, TRACK_SENDERS_VERSION, begin_append, encode_delete, encode_edit,
-    encode_remove_channel, with_chat_state,
+    encode_remove_channel, with_version,
 };
 use wk_link::record::{encode_row, encode_with_original_hash};
 use wk_proto::cluster::v1 as pb;
@@ -64,12 +64,12 @@ fn rows_follow_their_messages_in_batches_of_any_size() {
         (edit(1, 0, CAT), ([0, 0, 0], 0)),
         (append(CHAT_STATE_VERSION, 2, BEN_AND_CAT), ([2, 2, 0], 3)),
         (append(CHAT_STATE_VERSION, 3, ALL), ([2, 2, 3], 5)),
-        (with_chat_state(&edit(2, 0, CAT), 1_000), ([3, 2, 3], 4)),
+        (with_version(CHAT_STATE_VERSION, &edit(2, 0, CAT), 1_000), ([3, 2, 3], 4)),
         (delete(2), ([3, 3, 3], 2)),
         // A retry of the deleted message.
         (append(CHAT_STATE_VERSION, 2, BEN_AND_CAT), ([3, 3, 3], 2)),
-        (with_chat_state(&edit(3, 0, b"text"), 1_000), ([0, 0, 0], 0)),
-        (with_chat_state(&edit(1, 1, BEN_AND_CAT), 1_000), ([1, 1, 0], 3)),
+        (with_version(CHAT_STATE_VERSION, &edit(3, 0, b"text"), 1_000), ([0, 0, 0], 0)),
+        (with_version(CHAT_STATE_VERSION, &edit(1, 1, BEN_AND_CAT), 1_000), ([1, 1, 0], 3)),
         (encode_remove_channel(&removal), ([0, 0, 0], 0)),
     ];
     for batch_size in [1, 3, 8, 10] {

@@ -134,7 +134,7 @@ impl Scenario<'_> {
                     *user,
                     pb::ConversationChange { read: Some(last - remaining), merge_mode, ..Default::default() },
                 );
-                self.model.set_unread(&self.uid(*user), &self.channel(*channel), remaining);
+                self.model.read_to(&self.uid(*user), &self.channel(*channel), last - remaining);
             }
             Event::Hide(channel, user) => {
                 let deleted = Some(self.model.last_seq(&self.channel(*channel)));

@@ -48,27 +48,6 @@ fn send_with_unknown_outcome_waits_for_its_response_and_then_closes_the_connecti
     assert!(matches!(fixture.take_commands().make_contiguous(), [Command::Close(LOCATION, CloseReason::SendTimeout)]));
 }
 
-#[test]
-fn expired_send_gets_reason_15_if_configured_and_late_sendack_settles() {
-    let mut fixture =
-        Fixture::with_settings(Settings { on_send_timeout: OnSendTimeout::Refuse, ..Settings::default() });
-    fixture.open_session(5, true);
-    fixture.send(1, Some("q"));
-    fixture.hub.expire(5_999);
-    assert!(fixture.take_commands().is_empty());
-    fixture.hub.expire(6_000);
-    let Some(Command::Sendack(LOCATION, frame, 40, 7)) = fixture.take_commands().pop_front() else {
-        panic!("no answer")
-    };
-    assert_eq!(
-        &frame[..],
-        br#"{"jsonrpc":"2.0","id":"q","result":{"header":{"redDot":true},"messageId":"1","messageSeq":0,"reasonCode":15}}"#
-    );
-    fixture.sendack(1);
-    assert!(fixture.take_commands().is_empty());
-    assert_eq!(fixture.uplink.0.lock().settled, [2]);
-}
-
 impl Fixture {
     fn refuse(&mut self, message_id: i64) {
         self.hub.on_worker_message(WorkerMessage::SendRefused(

@@ -8,11 +8,12 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
+use super::file::read_entries;
 use super::{ProtectionRecord, ProtectionSettings, key_of, names_where};
+use crate::check;
 use crate::env::env_var_name;
 use crate::problem::ConfigError;
 use crate::schema::Config;
-use crate::{check, encoding, file};
 
 /// Part of the file `config` in the runtime folder.
 #[derive(Default, Deserialize)]
@@ -54,10 +55,4 @@ pub fn check_upgrade(config: &Config, runtime_dir: &Path) -> Result<(), Box<dyn 
     let active = names_where(|protection| (protection.is_active)(config));
     let record = ProtectionRecord { awaits_gate: true, ..ProtectionRecord::for_config(config) };
     Ok(record.check(&ProtectionSettings { active, written, ..ProtectionSettings::default() }, &data_dir)?)
-}
-
-fn read_entries(path: &Path) -> Option<file::Entries> {
-    let (encoding::Decoded::Text(text) | encoding::Decoded::Lossy(text)) =
-        encoding::decode(&fs::read(path).ok()?).ok()?;
-    Some(file::parse("", &text).entries)
 }

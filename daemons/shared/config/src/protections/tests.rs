@@ -131,3 +131,23 @@ fn daemon_applies_the_gate_for_a_supervisor_of_0_7() {
     ProtectionRecord::default().write(dir.path()).unwrap();
     assert_eq!(refusal("", "false", "false"), "");
 }
+
+#[test]
+fn expiry_of_the_old_release_is_taken_from_its_data_and_not_from_the_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let enforced_with = |key: &str| loaded(&format!("dataDir: {}\n{key}", dir.path().display()), &[]).enforced_expire();
+    let enforced = || ["", "retention: {enforceExpire: true}"].map(enforced_with);
+    let record =
+        |enforced_expire| ProtectionRecord { enforced_expire, ..Default::default() }.write(dir.path()).unwrap();
+    assert_eq!(enforced(), [false, true], "a new node");
+    fs::create_dir_all(dir.path().join("cluster/data")).unwrap();
+    assert_eq!(enforced(), [false, false]);
+    let clock = dir.path().join("cluster/expiry-clock");
+    fs::write(&clock, "").unwrap();
+    assert_eq!(enforced(), [true, true]);
+    record(false);
+    assert_eq!(enforced(), [false, false], "at feature level 12, every node has a clock");
+    record(true);
+    fs::remove_file(&clock).unwrap();
+    assert_eq!(enforced(), [true, true], "restored data have no clock");
+}

@@ -21,10 +21,7 @@ section! {
         edit_for: Option<Duration> = None, "editFor", secs(1)..=TIME_MAX => restart(API | USER);
         /// Time after which an idle connection is closed. Behind a proxy that keeps connections open, make it longer
         /// than the idle timeout of the proxy.
-        idle_timeout: Duration = secs(10), "idleTimeout", secs(1)..=secs(3600) => restart(API | USER);
-        /// True: phones also get messages whose text is still being streamed in histories and conversations, unless
-        /// they send `omit_open_streams`.
-        keep_open_streams: bool = false, "keepOpenStreams" => restart(API | USER);
+        idle_timeout: Duration = secs(75), "idleTimeout", secs(1)..=secs(3600) => restart(API | USER);
         /// Secrets with which a backend signs tokens of users, each of 32 characters or more. Two are possible while
         /// the secret is being changed.
         secret: Vec<Secret> = Vec::new(), "secret" => restart(API | USER);

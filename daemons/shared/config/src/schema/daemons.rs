@@ -26,8 +26,9 @@ section! {
         /// zones. The name is case-insensitive. Not set: the node counts as a zone of its own.
         zone: String = String::new(), "zone" => restart(ALL);
         /// With `wkctl nodes copies 3` or `5`: time for which a node must be down before other nodes get its replicas.
-        /// Not set, or 0: never.
-        replace_after: Option<Duration> = None, "replaceAfter", secs(1)..=hours(30 * 24) => restart(ALL);
+        /// 0: never.
+        replace_after: Option<KeepZero<Duration>> = Some(KeepZero(secs(600))), "replaceAfter",
+            KeepZero(secs(1))..=KeepZero(hours(30 * 24)) => restart(ALL);
         /// Initial members, each as `id@host:port` or `host:port`; not set: a cluster of one node. Other nodes use them
         /// as seeds.
         init_nodes: Vec<PeerNode> = Vec::new(), "initNodes" => restart(ALL);
@@ -134,10 +135,6 @@ section! {
         /// A WebSocket without data for this time gets a PING, because proxies close silent connections after 60 s. The
         /// PONG does not reset `connIdleTime`.
         ping_after: Duration = secs(30), "pingAfter", secs(1)..=hours(24) => restart(GATEWAY);
-        /// Handling of a SEND whose outcome is unknown after 5 s. `wait`: the gateway waits, and closes the connection
-        /// after 30 s, so that the client repeats the SEND. `refuse`: it responds with reason 15, although the message
-        /// may still be stored.
-        on_send_timeout: OnSendTimeout = OnSendTimeout::Wait, "onSendTimeout" => restart(GATEWAY);
         /// Dialect of JSON-RPC, unless the WebSocket URL has `?dialect=`. `v2`: payloads are sent in base64. `v3`: they
         /// are sent as objects, and a refused message gets an error, as the Easy SDKs for phones expect.
         json_rpc_dialect: JsonRpcDialect = JsonRpcDialect::V2, "jsonRpcDialect" => restart(GATEWAY);
@@ -152,17 +149,6 @@ named_enum! {
         V2 = "v2",
         /// As in version 3 of the original.
         V3 = "v3",
-    }
-}
-
-named_enum! {
-    /// Handling of a SEND whose outcome is unknown at its deadline.
-    OnSendTimeout {
-        /// Wait for the outcome. After 30 s, close the connection, so that the client repeats the SEND.
-        #[default]
-        Wait = "wait",
-        /// Respond with reason 15, although the message may still be stored.
-        Refuse = "refuse",
     }
 }
 
@@ -242,24 +228,25 @@ section! {
 section! {
     /// Sizes of the worker pools: 1 to 64, or `auto`, which is an eighth of the cores, between 1 and 4. A pool with a
     /// range, such as `push: {min: 1, max: 8}`, [follows the load](../operate/tasks.md#pools-that-scale-themselves).
+    /// If none of its three keys is set, a pool has the range from `auto` to half of the cores, between 2 and 32.
     Workers {
-        /// Number of user workers.
+        /// Number of user workers; not set: the default range.
         user: PoolSize = PoolSize(1), "user" => LIVE;
         /// Lower end of a range; 0: `workers.user`.
         user_min: u16 = 0, "user.min", 0..=64 => LIVE;
-        /// Upper end of a range; 0: the size is fixed.
+        /// Upper end of a range; 0: a size that is set stays fixed.
         user_max: u16 = 0, "user.max", 0..=64 => LIVE;
-        /// Number of channel workers.
+        /// Number of channel workers; not set: the default range.
         channel: PoolSize = PoolSize(1), "channel" => LIVE;
         /// Lower end of a range; 0: `workers.channel`.
         channel_min: u16 = 0, "channel.min", 0..=64 => LIVE;
-        /// Upper end of a range; 0: the size is fixed.
+        /// Upper end of a range; 0: a size that is set stays fixed.
         channel_max: u16 = 0, "channel.max", 0..=64 => LIVE;
-        /// Number of push workers.
+        /// Number of push workers; not set: the default range.
         push: PoolSize = PoolSize(1), "push" => LIVE;
         /// Lower end of a range; 0: `workers.push`.
         push_min: u16 = 0, "push.min", 0..=64 => LIVE;
-        /// Upper end of a range; 0: the size is fixed.
+        /// Upper end of a range; 0: a size that is set stays fixed.
         push_max: u16 = 0, "push.max", 0..=64 => LIVE;
         /// True: there are `user` worker processes, and each runs all three pools. This uses a little less CPU, but a
         /// crash affects all three.

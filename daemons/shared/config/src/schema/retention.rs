@@ -20,8 +20,6 @@ section! {
         /// Maximum disk space for the messages of all channels.
         total_bytes: Option<KeepZero<ByteSize>> = None, "totalBytes", KeepZero(ByteSize::kib(1))..=KeepZero(SIZE_MAX)
             => restart(CLUSTER | API);
-        /// Deletes each message whose field `expire` has passed, also those that are already stored.
-        enforce_expire: bool = false, "enforceExpire" => restart(CLUSTER | API);
     }
     sections {
         /// Limits by channel type: `retention.types.2.maxAge`.

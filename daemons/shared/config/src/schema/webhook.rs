@@ -27,13 +27,12 @@ section! {
         focus_events: Vec<String> = Vec::new(), "focusEvents" => restart(API | USER | PUSH);
         /// True: the endpoint `default` gets `msg.offline` as an array.
         batch: bool = false, "batch" => restart(API);
-        /// True: `msg.offline` for the endpoint `default` has `muted_uids` and `hidden_uids`, who need no push.
-        muted_uids: bool = false, "mutedUids" => restart(API);
         /// Maximum number of requests in flight to an endpoint, for each event.
         concurrency: u32 = 100, "concurrency", 1..=4_096 => restart(API);
-        /// A phone that has not acknowledged a message for this time counts as offline for `msg.offline`. Not set: a
-        /// phone counts as offline only when its connection has ended.
-        offline_after: Option<Duration> = None, "offlineAfter", secs(1)..=secs(180) => restart(API | USER | PUSH);
+        /// A phone that has not acknowledged a message for this time counts as offline for `msg.offline`. 0: a phone
+        /// counts as offline only when its connection has ended.
+        offline_after: Option<KeepZero<Duration>> = Some(KeepZero(secs(10))), "offlineAfter",
+            KeepZero(secs(1))..=KeepZero(secs(180)) => restart(API | USER | PUSH);
         /// Time for which messages are kept for a replay. Not set: 1h if `endpoints` is not empty, otherwise no time is
         /// guaranteed.
         replay_for: Option<Duration> = None, "replayFor", secs(1)..=TIME_MAX
@@ -60,11 +59,16 @@ section! {
         secret: Vec<Secret> = Vec::new(), "secret" => restart(API | USER | PUSH);
         /// True: `msg.offline` is sent as an array.
         batch: bool = false, "batch" => restart(API | USER | PUSH);
-        /// True: `msg.offline` has `muted_uids` and `hidden_uids`, who need no push.
-        muted_uids: bool = false, "mutedUids" => restart(API);
         /// Maximum number of requests in flight to this endpoint, for each event; not set: `webhook.concurrency`.
         concurrency: Option<u32> = None, "concurrency", 1..=4_096 => restart(API);
         /// Maximum time for which messages are kept while this backend does not accept them.
         keep_for: Duration = hours(168), "keepFor", secs(60)..=hours(168) => restart(API | USER | PUSH);
+    }
+}
+
+impl Webhook {
+    /// Value of `offlineAfter`. `None`: never.
+    pub fn offline_delay(&self) -> Option<Duration> {
+        self.offline_after.map(|time| time.0).filter(|time| !time.is_zero())
     }
 }

@@ -77,7 +77,8 @@ mod tests {
         let config = load_token("[0123456789abcdef, fedcba9876543210]").unwrap();
         assert_eq!(config.cluster.token, ClusterTokens::new(["0123456789abcdef", "fedcba9876543210"]));
         assert!(config.entries().contains(&("cluster.token".into(), "***".into())));
-        assert_eq!(config.fingerprints(), load_token("0123456789abcdef").unwrap().fingerprints(), "nodes may differ");
+        let fingerprints = |config| crate::LoadedConfig { config, ..Default::default() }.fingerprints();
+        assert_eq!(fingerprints(config), fingerprints(load_token("0123456789abcdef").unwrap()), "nodes may differ");
         for refused in ["[0123456789abcdef, short]", "[0123456789abcdef, 0123456789abcdeg, 0123456789abcdeh]"] {
             let error = load_token(refused).unwrap_err().to_string();
             assert!(error.contains("cluster.token"), "{error}");

@@ -10,15 +10,20 @@ pub struct PoolSize(pub u16);
 
 impl PoolSize {
     /// Size for `auto`. It grows slowly, because each further worker splits the batches.
-    pub fn for_cores(cores: usize) -> Self {
+    pub(crate) fn for_cores(cores: usize) -> Self {
         Self(u16::try_from(cores / 8).unwrap_or(u16::MAX).clamp(1, 4))
     }
+}
+
+/// Number of cores that this process may use.
+pub(crate) fn core_count() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
 }
 
 impl Value for PoolSize {
     fn set(&mut self, raw: &RawValue) -> Result<bool, String> {
         if raw.text()?.eq_ignore_ascii_case("auto") {
-            *self = Self::for_cores(std::thread::available_parallelism().map_or(1, usize::from));
+            *self = Self::for_cores(core_count());
             return Ok(true);
         }
         let mut size = self.0;

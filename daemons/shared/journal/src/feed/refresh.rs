@@ -40,12 +40,12 @@ impl ChangeEpoch {
     }
 }
 
-impl Feed {
-    /// Epoch in which the messages of an entry are known to be current, if it was read in `read_epoch`.
-    pub(super) fn entry_epoch(&self, entry: &pb::JournalEntry, read_epoch: u64) -> u64 {
-        if self.shared.journal().enforces_expiry() && has_lifetime(entry) { UNCHECKED_EPOCH } else { read_epoch }
-    }
+/// Epoch in which the messages of an entry are known to be current, if it was read in `read_epoch`.
+pub(super) fn entry_epoch(entry: &pb::JournalEntry, read_epoch: u64) -> u64 {
+    if has_lifetime(entry) { UNCHECKED_EPOCH } else { read_epoch }
+}
 
+impl Feed {
     /// Refreshes the messages of the next batch. False: the cluster did not answer, so nothing may be sent.
     pub(super) async fn refresh_batch(&mut self) -> bool {
         let epoch = self.change_epoch.current(self.shared.journal());

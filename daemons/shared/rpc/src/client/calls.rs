@@ -10,8 +10,9 @@ use wk_types::features::{LEVEL_RETENTION, level_required};
 use super::{CallError, ClusterDataClient};
 use crate::requests::ClusterRequest;
 
-/// Maximum number of messages and receivers in one [`pb::CurrentRequest`]. A single message may have more receivers.
-const CURRENT_REQUEST_ENTRIES_MAX: usize = 2_000;
+/// Maximum number of receivers in one [`pb::CurrentRequest`], so that it delays no other read. A message without
+/// receivers counts as one.
+pub const CURRENT_RECEIVERS_MAX: usize = 1_000;
 /// Maximum number of dead letters in one proposal.
 const DEAD_LETTER_BATCH_LEN_MAX: usize = 500;
 /// Maximum size of the dead letters in one proposal. A single one may be larger. Unit: bytes.
@@ -145,15 +146,28 @@ impl ClusterDataClient {
     /// # Errors
     /// [`CallError`]. The copies must not be sent then; try again later.
     pub async fn current_versions(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::CurrentMessage>, CallError> {
-        let mut all = Vec::with_capacity(copies.len());
-        while let Some(rest) = copies.get(all.len()..).filter(|rest| !rest.is_empty()) {
+        let (owners, parts): (Vec<usize>, Vec<_>) = split_copies(copies).unzip();
+        let mut replies = Vec::with_capacity(parts.len());
+        while let Some(rest) = parts.get(replies.len()..).filter(|rest| !rest.is_empty()) {
             let request = next_current_request(rest);
             let requested = request.messages.len();
             let messages = self.call(request).await?.messages;
             if !(1..=requested).contains(&messages.len()) {
                 return Err(CallError::Mismatch);
             }
-            all.extend(messages);
+            replies.extend(messages);
+        }
+        let mut all: Vec<pb::CurrentMessage> = Vec::with_capacity(copies.len());
+        for (owner, mut reply) in owners.into_iter().zip(replies) {
+            let Some(current) = all.get_mut(owner) else {
+                all.push(reply);
+                continue;
+            };
+            current.deleted = reply.deleted;
+            current.record = reply.record;
+            current.readers.append(&mut reply.readers);
+            current.muted.append(&mut reply.muted);
+            current.hidden.append(&mut reply.hidden);
         }
         Ok(all)
     }
@@ -222,18 +236,24 @@ where
     Ok(all)
 }
 
-/// A request for as many of the first messages as fit into it, and for at least one.
+/// Splits the copies that have too many receivers for a request. Each part comes with the index of its copy.
+fn split_copies(copies: &[pb::MessageCopy]) -> impl Iterator<Item = (usize, pb::MessageCopy)> {
+    copies.iter().enumerate().flat_map(|(index, copy)| {
+        let no_receivers = copy.receivers.is_empty().then_some(&[][..]);
+        copy.receivers.chunks(CURRENT_RECEIVERS_MAX).chain(no_receivers).map(move |receivers| {
+            (index, pb::MessageCopy { channel: copy.channel.clone(), receivers: receivers.to_vec(), ..*copy })
+        })
+    })
+}
+
+/// A request for as many of the first messages as fit into it.
 fn next_current_request(copies: &[pb::MessageCopy]) -> pb::CurrentRequest {
-    let mut messages = Vec::new();
-    let mut entry_count = 0;
-    for copy in copies {
-        entry_count += 1 + copy.receivers.len();
-        if !messages.is_empty() && entry_count > CURRENT_REQUEST_ENTRIES_MAX {
-            break;
-        }
-        messages.push(copy.clone());
-    }
-    pb::CurrentRequest { messages }
+    let mut receiver_count = 0;
+    let fitting = copies.iter().take_while(|copy| {
+        receiver_count += copy.receivers.len().max(1);
+        receiver_count <= CURRENT_RECEIVERS_MAX
+    });
+    pb::CurrentRequest { messages: fitting.cloned().collect() }
 }
 
 fn remove_dead_letter_command(key: &pb::DeadLetterKey) -> pb::Command {

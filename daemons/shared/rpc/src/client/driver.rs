@@ -49,7 +49,6 @@ async fn run_stream(
     let first_reply = replies.message().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
     // Overwrite the known level, because a new cluster process may be a downgrade.
     shared.feature_level.store(from_wire_level(first_reply.features), Ordering::Relaxed);
-    shared.enforces_expiry.store(first_reply.enforces_expiry, Ordering::Relaxed);
     // The clock of a new cluster process may be behind that of the old one.
     shared.last_change_ms.store(0, Ordering::Relaxed);
     backoff.reset();

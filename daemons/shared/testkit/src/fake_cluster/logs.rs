@@ -198,7 +198,10 @@ impl Logs {
         let own_seqs = with_seqs().filter(|(_, message)| message.decode().from_uid == query.uid).map(|(seq, _)| seq);
         let last_sent_seq = own_seqs.max().unwrap_or(0);
         let floor = query.count_after_seq.unwrap_or(query.after_seq).max(last_sent_seq);
+        let seqs: Vec<u32> = with_seqs().filter(|(_, message)| !message.is_deleted).map(|(seq, _)| seq).collect();
+        let newer_count = (query.newest_count as usize).checked_sub(1);
         pb::Head {
+            newest_start_seq: newer_count.map_or(0, |count| seqs.iter().nth_back(count).copied().unwrap_or(1)),
             first: 1,
             last: to_u32(log.len()),
             first_ms: log.first().map_or(0, |message| message.time_ms),

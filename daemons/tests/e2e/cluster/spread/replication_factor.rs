@@ -194,7 +194,7 @@ async fn query_all(node: &Node, message_id: &str) -> anyhow::Result<Responses> {
         responses.push((path, serde_json::from_str(&text)?));
     }
     for (path, body) in posts {
-        responses.push((format!("{path} {body}"), api.post_ok(path, &body).await?));
+        responses.push((format!("{path} {body}"), api.post_for_comparison(path, &body).await?));
     }
     Ok(responses)
 }

@@ -10,6 +10,7 @@ use wk_types::{Bucket, ChannelKey, ChannelType, Daemon, Incarnation, Pool, Proce
 
 use super::{ChannelWorker, Output, Parts};
 use crate::changes::members::MemberChange;
+use crate::channel::conversation_setup::Conversations;
 use crate::channel::counters::{Counts, Sizes};
 use crate::channel::cursor_schedule::CursorScope;
 use crate::channel::recall::RecalledItem;
@@ -129,7 +130,7 @@ impl ChannelWorker {
         let is_queued = self.parts.distribution_handler().replay(&mut channel, entry, now);
         let Parts { conversations, permissions, queries, .. } = &mut self.parts;
         if is_queued && conversations.is_enabled() {
-            conversations.query(&mut channel, permissions, queries);
+            Conversations::query(&mut channel, permissions, queries);
         }
     }
 

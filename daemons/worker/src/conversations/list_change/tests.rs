@@ -22,10 +22,10 @@ fn commands(kind: ChannelType, words: &str) -> Vec<pb::Command> {
     words.split(' ').map(to_command).collect()
 }
 
-fn merge_modes(kind: ChannelType, before: Listing, words: &str, mode: ConversationMode, level: u32) -> Vec<MergeMode> {
+fn merge_modes(kind: ChannelType, before: Listing, words: &str, is_on: bool, level: u32) -> Vec<MergeMode> {
     let commands = commands(kind, words);
     let Some(change) = ListChange::from_commands(&commands) else { return Vec::new() };
-    let updates = change.apply([("u".into(), before)], (7, 3)).pending_updates(mode, level);
+    let updates = change.apply([("u".into(), before)], (7, 3)).pending_updates(is_on, level);
     updates.iter().map(pb::AddPendingUpdate::merge_mode).collect()
 }
 
@@ -42,31 +42,26 @@ fn updates_depend_only_on_the_memberships() {
         (MUTED, ["+members", "0deny +deny"], None),
     ] {
         for words in requests {
-            let found = merge_modes(ChannelType::GROUP, before, words, ConversationMode::Exact, LEVEL_CHAT_STATE);
+            let found = merge_modes(ChannelType::GROUP, before, words, true, LEVEL_CHAT_STATE);
             assert_eq!(found, expected.as_slice(), "{before:?} {words}");
         }
     }
 }
 
 #[test]
-fn mode_and_channel_type_select_the_updates() {
-    let updates = |kind, before, words, mode| merge_modes(kind, before, words, mode, LEVEL_CHAT_STATE);
-    assert_eq!(updates(ChannelType::GROUP, MEMBER, "+members", ConversationMode::Compatible), [MergeMode::Stay]);
-    assert_eq!(updates(ChannelType::GROUP, STRANGER, "+members", ConversationMode::Off), []);
-    assert_eq!(updates(ChannelType::GROUP, MEMBER, "-members", ConversationMode::Off), [MergeMode::Leave]);
-    assert_eq!(updates(ChannelType::LIVE, STRANGER, "+members", ConversationMode::Exact), []);
-    assert_eq!(updates(ChannelType::PERSON, MEMBER, "+deny", ConversationMode::Exact), []);
-    assert_eq!(
-        updates(ChannelType::VISITORS, MEMBER, "-members", ConversationMode::Exact),
-        [],
-        "the id names the user"
-    );
+fn switch_and_channel_type_select_the_updates() {
+    let updates = |kind, before, words, is_on| merge_modes(kind, before, words, is_on, LEVEL_CHAT_STATE);
+    assert_eq!(updates(ChannelType::GROUP, STRANGER, "+members", false), []);
+    assert_eq!(updates(ChannelType::GROUP, MEMBER, "-members", false), [MergeMode::Leave]);
+    assert_eq!(updates(ChannelType::LIVE, STRANGER, "+members", true), []);
+    assert_eq!(updates(ChannelType::PERSON, MEMBER, "+deny", true), []);
+    assert_eq!(updates(ChannelType::VISITORS, MEMBER, "-members", true), [], "the id names the user");
 }
 
 #[test]
 fn lower_levels_get_only_the_modes_that_they_know() {
     use MergeMode::{Enter, Join, Leave, Suspend};
-    let updates = |level| merge_modes(ChannelType::GROUP, BANNED, "+members", ConversationMode::Compatible, level);
+    let updates = |level| merge_modes(ChannelType::GROUP, BANNED, "+members", true, level);
     assert_eq!(updates(LEVEL_CHAT_STATE), [Enter]);
     assert_eq!(updates(LEVEL_MESSAGE_CHANGES), [Leave, Enter, Suspend]);
     assert_eq!(updates(LEVEL_CONVERSATIONS), [Leave, Join, Leave]);

@@ -6,7 +6,7 @@ use wk_proto::cluster::v1::{Kinds, List, Membership, MergeMode};
 use wk_types::channel::{CMD_SUFFIX, person_peer};
 use wk_types::features::LEVEL_CHAT_STATE;
 
-use crate::conversations::rules::{self, ConversationMode};
+use crate::conversations::rules;
 
 /// Work that a bucket needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,18 +32,14 @@ pub(super) struct ExpectedConversation<'a> {
 impl<'a> ExpectedConversation<'a> {
     /// Conversations of the users whose uids are part of the channel id. The chat and the command channel count only if
     /// they have messages.
-    pub(super) fn for_participants(
-        channel: &'a pb::ChannelRef,
-        last_seqs: (u32, u32),
-        mode: ConversationMode,
-    ) -> Vec<Self> {
+    pub(super) fn for_participants(channel: &'a pb::ChannelRef, last_seqs: (u32, u32)) -> Vec<Self> {
         let command_channel_id = format!("{}{CMD_SUFFIX}", channel.id);
         let mut expected: Vec<Self> = Vec::new();
         for (id, _) in [(&channel.id, last_seqs.0), (&command_channel_id, last_seqs.1)]
             .into_iter()
             .filter(|(_, last_seq)| *last_seq > 0)
         {
-            for uid in rules::participants(rules::channel_type(channel), id, mode) {
+            for uid in rules::participants(rules::channel_type(channel), id) {
                 match expected.iter_mut().find(|other| other.uid == uid) {
                     Some(other) => other.kinds = Kinds::Both,
                     None => expected.push(Self {

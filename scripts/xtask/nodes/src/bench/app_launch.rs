@@ -29,7 +29,7 @@ const HISTORY_MESSAGES: usize = 15;
 const REQUESTS: u64 = 200;
 /// Groups whose history is read when an app is opened.
 const HISTORY_REQUESTS: f64 = 3.0;
-/// With `conversation.exact`, a sync repeats the changes of 5 s before its version. The caches round to seconds.
+/// A sync repeats the changes of 5 s before its version. The caches round to seconds.
 const SYNC_OVERLAP: Duration = Duration::from_secs(6);
 /// Duration of the measurement of an idle server.
 const IDLE_TIME: Duration = Duration::from_secs(3);

@@ -23,7 +23,7 @@ pub(super) struct Batch {
     poison_detector: Option<PoisonDetector>,
     /// Number of requests into which the receivers of the first message are divided.
     pub(super) chunk_count: usize,
-    /// Number of units at the front that were just compared with the stored messages.
+    /// Number of notices at the front that were just compared with the stored messages.
     pub(super) refreshed_len: usize,
     /// A comparison has failed. The next ones are not shared, so that they cannot make other batches wait.
     pub(super) refreshes_alone: bool,
@@ -128,20 +128,30 @@ impl Batch {
         self.units.range(..self.request_len).collect()
     }
 
+    /// Returns the notices of the next request that were not just compared with the stored messages.
+    pub(super) fn unrefreshed(&self) -> impl Iterator<Item = &Notice> {
+        self.units.range(..self.request_len).flatten().skip(self.refreshed_len)
+    }
+
     /// Marks the request as in flight.
     pub(super) fn mark_in_flight(&mut self) {
         (self.resume_at, self.refreshed_len) = (None, 0);
     }
 
-    /// Sets the time of the next request, after [`Self::mark_in_flight`].
+    /// Lets the request wait for a comparison.
+    pub(super) fn pause(&mut self) {
+        self.resume_at = None;
+    }
+
+    /// Sets the time of the next request, after [`Self::mark_in_flight`] or [`Self::pause`].
     pub(super) fn schedule_at(&mut self, at: Instant) {
         self.resume_at = Some(at);
     }
 
     /// Removes and returns the units of the next request. Used when there is nothing to send for them.
     pub(super) fn take_unsent(&mut self) -> Vec<DeliveryUnit> {
-        let unsent = self.units.drain(..self.request_len).collect();
-        self.refreshed_len = self.refreshed_len.saturating_sub(self.request_len);
+        let unsent: Vec<DeliveryUnit> = self.units.drain(..self.request_len).collect();
+        self.refreshed_len = self.refreshed_len.saturating_sub(unsent.iter().map(Vec::len).sum());
         self.request_len = self.next_request_len();
         unsent
     }

@@ -219,8 +219,8 @@ impl Driver {
         match completion {
             Completion::Response(id, result) => self.queue.on_response(id, result, now.instant),
             Completion::Refreshed(refresh, result) => {
-                let result = result.inspect_err(|err| tracing::debug!(%err, "late notices could not be refreshed"));
-                self.queue.on_refreshed(refresh, result.as_deref().ok(), now.instant);
+                let result = result.inspect_err(|err| tracing::debug!(%err, "notices could not be refreshed"));
+                self.queue.on_refreshed(refresh, result.as_deref().ok(), now);
             }
             Completion::Conns(present) => self.queue.on_conns(&present, now.instant),
             Completion::Read(result) => {

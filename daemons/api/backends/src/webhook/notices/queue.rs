@@ -55,7 +55,6 @@ pub(super) struct QueueConfig {
     pub(super) refusals_max: u32,
     /// See [`super::refresh::RefreshContext::unread_window`].
     pub(super) unread_window: Duration,
-    pub(super) wants_muted_uids: bool,
     /// A known bug that tests can turn on, to check that they detect it.
     pub(super) injected_bug: Option<InjectedBug>,
 }

@@ -1,6 +1,6 @@
 //! Keeps `msg.offline` current: a notice that has waited gets the present text, loses the receivers who have read the
-//! message, and is dropped if the message was deleted. The same query finds `muted_uids` and `hidden_uids`. Does no
-//! I/O.
+//! message, and is dropped if the message was deleted. The same query finds the receivers who have muted or
+//! hidden the chat, so every notice needs one. Does no I/O.
 
 use std::time::Duration;
 
@@ -49,30 +49,22 @@ pub(super) struct RefreshContext {
     pub last_change_ms: i64,
     /// At most [`UNREAD_WINDOW`], and at most `webhook.offlineAfter`.
     pub unread_window: Duration,
-    /// Every notice needs a query, because workers do not know who has muted a chat.
-    pub wants_muted_uids: bool,
 }
 
-/// Returns what to compare with the stored message before the notice is sent. `None`: the notice is certainly current.
-pub(super) fn query_if_stale(body: &[u8], ctx: RefreshContext) -> Option<pb::MessageCopy> {
+/// Returns what to compare with the stored message before the notice is sent. `None`: it cannot be decoded.
+pub(super) fn query(body: &[u8], ctx: RefreshContext) -> Option<pb::MessageCopy> {
     let OfflineNotice { message_seq, timestamp_s, channel_type, channel_id, message, receivers } =
         OfflineNotice::decode(body).ok()?;
     let stored_ms = timestamp_s.saturating_mul(1_000);
     let has_waited = u128::from(ctx.now_ms.abs_diff(stored_ms)) >= ctx.unread_window.as_millis();
-    let is_current = message_seq == 0 || !has_waited && ctx.last_change_ms < stored_ms;
-    if is_current && !ctx.wants_muted_uids {
-        return None;
-    }
     let is_command = message.flags & SYNC_ONCE != 0 && message.client_seq == 0;
-    let receivers =
-        if has_waited || ctx.wants_muted_uids { receivers.iter().map(str::to_owned).collect() } else { Vec::new() };
     Some(pb::MessageCopy {
         channel: Some(resolve_channel(channel_type, channel_id, message.from_uid, is_command)),
         seq: message_seq,
         version: 0,
-        receivers,
+        receivers: receivers.iter().map(str::to_owned).collect(),
         skip_readers: !has_waited,
-        find_muted: ctx.wants_muted_uids,
+        find_muted: true,
     })
 }
 

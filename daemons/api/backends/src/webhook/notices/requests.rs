@@ -76,11 +76,12 @@ pub(super) struct Notice {
     pub(super) size: usize,
     /// Last comparison with the stored message.
     pub(super) refreshed: Option<RefreshTime>,
-    /// Result of that comparison. `None`: the endpoint does not want it.
-    pub(super) silenced: Option<SilencedReceivers>,
+    /// Result of that comparison.
+    pub(super) silenced: SilencedReceivers,
 }
 
 /// Receivers of a notice who have muted the chat, and those whose list hides it.
+#[derive(Default)]
 pub(super) struct SilencedReceivers {
     pub(super) muted: Vec<String>,
     pub(super) hidden: Vec<String>,
@@ -117,12 +118,12 @@ impl Notice {
             ready_at,
             seq: 0,
             refreshed: None,
-            silenced: None,
+            silenced: SilencedReceivers::default(),
         }
     }
 
     /// Number of users in the notice.
-    fn receiver_count(&self) -> usize {
+    pub(super) fn receiver_count(&self) -> usize {
         if self.message_id == 0 {
             0
         } else {
@@ -227,8 +228,8 @@ struct OfflinePayload<'a> {
     compress: &'static str,
     #[serde(skip_serializing_if = "String::is_empty")]
     compress_to_uids: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    muted_uids: Option<Vec<&'a str>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    muted_uids: Vec<&'a str>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     hidden_uids: Vec<&'a str>,
     source_id: u64,
@@ -252,21 +253,16 @@ fn offline_payloads<'a>(
     let mut seen = HashSet::new();
     let receivers: Vec<&str> =
         parts.iter().flat_map(|part| part.receivers.iter()).filter(|uid| seen.insert(*uid)).collect();
-    let mut muted: Option<HashSet<&str>> = None;
-    let mut hidden = HashSet::new();
-    for silenced in unit.iter().filter_map(|notice| notice.silenced.as_ref()) {
-        muted.get_or_insert_default().extend(silenced.muted.iter().map(String::as_str));
-        hidden.extend(silenced.hidden.iter().map(String::as_str));
-    }
-    if let Some(muted) = muted.as_mut().filter(|muted| !muted.is_empty()) {
+    let mut muted: HashSet<&str> = unit.iter().flat_map(|notice| &notice.silenced.muted).map(String::as_str).collect();
+    let hidden: HashSet<&str> = unit.iter().flat_map(|notice| &notice.silenced.hidden).map(String::as_str).collect();
+    if !muted.is_empty() {
         let mentions = Mentions::parse(first.message.payload);
         muted.retain(|uid| !mentions.names(uid));
     }
-    let to_payload = |to_uids: &[&'a str]| {
+    let to_payload = |chunk: &[&'a str]| {
         let message = MessageResp::from_stored_verbatim(first.channel_id, first.channel_type, &stored_message);
-        let muted_uids =
-            muted.as_ref().map(|muted| to_uids.iter().copied().filter(|uid| muted.contains(uid)).collect());
-        let hidden_uids = to_uids.iter().copied().filter(|uid| hidden.contains(uid)).collect();
+        let (muted_uids, to_uids): (Vec<&str>, Vec<&str>) = chunk.iter().partition(|uid| muted.contains(*uid));
+        let hidden_uids = chunk.iter().copied().filter(|uid| hidden.contains(uid)).collect();
         let uncompressed = |to_uids| OfflinePayload {
             message,
             to_uids,
@@ -277,9 +273,9 @@ fn offline_payloads<'a>(
             source_id: u64::from(node.0),
         };
         if to_uids.len() <= compress_above {
-            return Some(uncompressed(to_uids.to_vec()));
+            return Some(uncompressed(to_uids));
         }
-        let compress_to_uids = STANDARD.encode(gzip(&serde_json::to_vec(to_uids).ok()?)?);
+        let compress_to_uids = STANDARD.encode(gzip(&serde_json::to_vec(&to_uids).ok()?)?);
         Some(OfflinePayload { compress: "gzip", compress_to_uids, ..uncompressed(Vec::new()) })
     };
     receivers.chunks(receivers.len().div_ceil(chunk_count).max(1)).filter_map(to_payload).collect()

@@ -44,6 +44,8 @@ struct MemoryStore {
     write_delay_ms: AtomicU64,
     read_delay_ms: AtomicU64,
     refresh_calls: AtomicU64,
+    /// Largest number of receivers in one of these calls.
+    refresh_receivers_max: AtomicUsize,
     /// Time at which all messages were deleted. 0: never. Unit: ms since 1970.
     deleted_ms: AtomicU64,
     /// Present connections of the user "u". `None`: its worker does not answer, like those of all other users.
@@ -96,6 +98,8 @@ impl NoticeStore for MemoryStore {
 
     async fn current_messages(&self, queries: &[pb::MessageCopy]) -> Result<Vec<pb::CurrentMessage>, CallError> {
         self.refresh_calls.fetch_add(1, Ordering::Relaxed);
+        let receiver_count = queries.iter().map(|query| query.receivers.len()).sum();
+        self.refresh_receivers_max.fetch_max(receiver_count, Ordering::Relaxed);
         delay(&self.read_delay_ms).await;
         Ok(vec![pb::CurrentMessage { deleted: self.last_change_ms() > 0, ..Default::default() }; queries.len()])
     }
@@ -316,14 +320,7 @@ impl Harness {
 }
 
 fn queue_config(rules: RequestRules, concurrency: usize) -> QueueConfig {
-    QueueConfig {
-        rules,
-        concurrency,
-        refusals_max: 3,
-        unread_window: refresh::UNREAD_WINDOW,
-        wants_muted_uids: false,
-        injected_bug: None,
-    }
+    QueueConfig { rules, concurrency, refusals_max: 3, unread_window: refresh::UNREAD_WINDOW, injected_bug: None }
 }
 
 fn ids_upto(upto: u64) -> Vec<u64> {

@@ -148,7 +148,7 @@ pub(super) async fn send(State(pages): State<Pages>, ChannelForm { form, name, t
         return form.redirect_back(t.text_too_long());
     }
     let request = MessageSend {
-        header: SendHeader { red_dot: 1, ..SendHeader::default() },
+        header: SendHeader::default(),
         from_uid: from.to_owned(),
         channel_id: to.to_owned(),
         channel_type: name.kind.0,

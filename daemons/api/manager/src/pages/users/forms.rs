@@ -285,7 +285,7 @@ pub(super) async fn send(
         return form.redirect_back(t.send_empty());
     }
     let request = MessageSend {
-        header: SendHeader { red_dot: 1, ..SendHeader::default() },
+        header: SendHeader::default(),
         from_uid: from.to_owned(),
         channel_id: uid.clone(),
         channel_type: ChannelType::PERSON.0,

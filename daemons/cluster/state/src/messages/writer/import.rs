@@ -26,6 +26,12 @@ pub struct ImportedMessage<'a> {
     message: DecodedMessage<'a>,
 }
 
+impl ImportedMessage<'_> {
+    pub fn has_lifetime(&self) -> bool {
+        self.message.0.expire != 0
+    }
+}
+
 /// Checks the messages of an import without reading stored rows.
 ///
 /// # Errors
@@ -50,11 +56,15 @@ pub fn check_import<'a>(import: &Import<'a>) -> Result<Vec<ImportedMessage<'a>>,
 }
 
 impl MessageWriter<'_> {
-    /// Applies an import.
+    /// Applies an import. COMPAT: `indexes_expiry` is true below feature level 12.
     ///
     /// # Errors
     /// A read has failed, and the state machine cannot go on.
-    pub(in crate::messages) fn import(&mut self, import: &Import<'_>) -> Result<Bytes, StoreError> {
+    pub(in crate::messages) fn import(
+        &mut self,
+        import: &Import<'_>,
+        indexes_expiry: bool,
+    ) -> Result<Bytes, StoreError> {
         let (bucket, messages) =
             match self.check_bucket(import.channel_id).and_then(|bucket| Ok((bucket, check_import(import)?))) {
                 Ok(checked) => checked,
@@ -81,7 +91,11 @@ impl MessageWriter<'_> {
             // Converts the row. All programs that support imports can read this version.
             row.senders.get_or_insert_default();
             for message in &messages {
-                self.put_imported(bucket, import, &mut row, message)?;
+                self.put_imported(bucket, &mut row, message)?;
+                if self.track_chat_state && indexes_expiry {
+                    let channel = (import.channel_type, import.channel_id);
+                    self.put_expiry(bucket, channel, &row, &message.message.0, end_of_second_ms(message.time_s.into()));
+                }
             }
             self.put_row(&key, row);
         }
@@ -104,7 +118,6 @@ impl MessageWriter<'_> {
     fn put_imported(
         &mut self,
         bucket: Bucket,
-        import: &Import<'_>,
         row: &mut ChannelRow,
         imported: &ImportedMessage<'_>,
     ) -> Result<(), StoreError> {
@@ -123,8 +136,6 @@ impl MessageWriter<'_> {
         self.put_sender(bucket, row, message.from_uid);
         if self.track_chat_state {
             self.overlay.mentions.add(self.batch, bucket, row, imported.seq, message);
-            let stored_ms = end_of_second_ms(imported.time_s.into());
-            self.put_expiry(bucket, (import.channel_type, import.channel_id), row, message, stored_ms);
         }
         Ok(())
     }

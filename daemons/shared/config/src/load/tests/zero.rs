@@ -47,7 +47,8 @@ fn yaml(key: &str, value: &str) -> String {
 fn zero_replaces_the_default_and_the_file_and_reaches_the_daemons() {
     for key in zero_keys() {
         let is_valid = |text: &String| load_yaml(text).is_ok();
-        let not_zero = ["2h", "2ms", "2MB", "1"].iter().map(|value| yaml(&key, value)).find(is_valid).expect(&key);
+        let not_zero =
+            ["2h", "2ms", "2s", "2MB", "1"].iter().map(|value| yaml(&key, value)).find(is_valid).expect(&key);
         for loaded in [load_yaml(&yaml(&key, "0")), load_with_env(&not_zero, &[(&env_var_name(&key), "0")])] {
             let value = &Config::from_json(&loaded.unwrap().config.to_json()).unwrap().to_map()[&key];
             assert!(is_zero(value), "{key} is {value:?}");
@@ -70,6 +71,6 @@ fn schema_allows_every_zero_that_the_shipped_file_explains() {
 
 #[test]
 fn zero_outside_the_range_keeps_the_default() {
-    let loaded = load_yaml("connIdleTime: 0\nmessageRetry: {maxCount: 0}\nwebhook: {offlineAfter: 0}").unwrap();
+    let loaded = load_yaml("connIdleTime: 0\nmessageRetry: {maxCount: 0}").unwrap();
     assert_eq!(loaded.config, load_yaml("").unwrap().config);
 }

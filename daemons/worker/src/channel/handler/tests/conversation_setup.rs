@@ -172,8 +172,7 @@ fn refused_unstored_and_group_messages_create_no_conversation() {
     fixture.now.mono_ms += 700_000;
     fixture.worker.tick(fixture.now, &mut fixture.out);
     assert_eq!(fixture.worker.sizes(), Sizes::default(), "the channels have left memory");
-    let mut disabled =
-        Fixture::with_conversations(Rules { conversation_mode: ConversationMode::Off, ..Rules::default() });
+    let mut disabled = Fixture::with_conversations(Rules { conversations_on: false, ..Rules::default() });
     disabled.send(1, PERSON_CHANNEL.0, PERSON_CHANNEL.1, "u1").run_until_idle();
     assert_eq!((disabled.requested_conversations(), disabled.out.acks.len()), (vec![], 1));
 }

@@ -205,11 +205,12 @@ impl Simulation {
         };
         let channel_type =
             |id: &str| CHANNELS.iter().find(|target| target.0 == id).map_or(ChannelType::PERSON, |target| target.1);
-        let complete = self.fixture.cluster.messages.iter().all(|(id, ..)| {
-            rules::participants(channel_type(id), id, ConversationMode::Compatible)
-                .iter()
-                .all(|uid| has_conversation(id, uid))
-        });
+        let complete = self
+            .fixture
+            .cluster
+            .messages
+            .iter()
+            .all(|(id, ..)| rules::participants(channel_type(id), id).iter().all(|uid| has_conversation(id, uid)));
         complete
             && self.unacked.is_empty()
             && self.fixture.worker.in_flight() == 0

@@ -16,7 +16,6 @@ use crate::bench::procfs::total_cpu_ns;
 use crate::bench::series::{as_f64, median, round};
 use crate::bench::startup::sleep;
 
-const CONFIG: &str = "conversation: {exact: true}\nretention: {enforceExpire: true}\n";
 const MEMBERS: usize = 100;
 /// Messages that the sender has in flight.
 const BATCH_MESSAGES: usize = 500;
@@ -27,7 +26,7 @@ const DELIVERY_TIME: Duration = Duration::from_millis(40);
 
 impl Bench {
     pub(in crate::bench) fn badges_after_expiry(&self) -> anyhow::Result<()> {
-        let config = format!("{CONFIG}{}", self.config);
+        let config = self.config.clone();
         self.run_series("expired", |_| {
             self.with_node("expired", &config, |node| {
                 let none_ms = measure_group(node, 0)?;

@@ -30,6 +30,16 @@ impl Harness {
         }
     }
 
+    /// Submits one message in 100 notices of 1,000 receivers.
+    fn submit_to_large_group(&self) {
+        let members: Vec<String> = (0..99_900).map(|number| format!("m{number}")).collect();
+        for part in members.chunks(999) {
+            // The first uid is also the id of the group.
+            let uids: Vec<&str> = ["g"].into_iter().chain(part.iter().map(String::as_str)).collect();
+            self.submit_offline_to((ChannelType::GROUP, &uids), 1, "");
+        }
+    }
+
     fn pushed(&self) -> usize {
         self.backend.bodies.lock().iter().map(|body| body.as_array().map_or(1, Vec::len)).sum()
     }
@@ -75,6 +85,35 @@ async fn late_notices_are_refreshed_by_pages() {
         let calls = harness.store.refresh_calls.load(Ordering::Relaxed);
         assert!(calls <= 50, "{calls} calls for {chats} chats");
     }
+}
+
+/// The lookups of the group take longer than their results stay valid.
+#[tokio::test(start_paused = true)]
+async fn chats_take_turns_with_the_lookups_of_a_large_group() {
+    let harness = start_offline(100, None, 1);
+    harness.store.read_delay_ms.store(20, Ordering::Relaxed);
+    harness.submit_to_large_group();
+    for id in 2..=6 {
+        sleep(Duration::from_millis(150)).await;
+        harness.submit_to_chat(id, 1_000);
+        sleep(Duration::from_millis(50)).await;
+        assert_eq!(harness.pushed(), id as usize - 1);
+    }
+    harness.wait_until(|harness| harness.pushed() == 6).await;
+    assert_eq!(harness.backend.bodies.lock()[5]["to_uids"].as_array().map(Vec::len), Some(99_901));
+    assert_eq!(harness.store.refresh_receivers_max.load(Ordering::Relaxed), 1_000);
+    assert_eq!(harness.store.refresh_calls.load(Ordering::Relaxed), 105);
+}
+
+#[tokio::test(start_paused = true)]
+async fn deletion_during_the_lookups_of_a_large_group_stops_the_whole_push() {
+    let harness = start_offline(100, None, 1);
+    harness.store.read_delay_ms.store(20, Ordering::Relaxed);
+    harness.submit_to_large_group();
+    sleep(Duration::from_secs(1)).await;
+    harness.store.deleted_ms.store(wk_os::clock::unix_ms_u64(), Ordering::Relaxed);
+    harness.wait_until(|harness| harness.store.len() == 0).await;
+    assert_eq!(harness.pushed(), 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -114,9 +114,15 @@ async fn chats_without_an_entry_in_an_allow_list_are_listed_and_searched() -> an
         send(&node, pair, "hello", 0).await?;
     }
     let list = api.post_ok("/conversation/sync", &json!({"uid": "ben", "msg_count": 1})).await?;
-    let mut ids: Vec<_> = list.as_array().into_iter().flatten().filter_map(|row| row["channel_id"].as_str()).collect();
-    ids.sort_unstable();
-    ensure!(ids == ["fileHelper", "news", "stranger"], "{list}");
-    ensure!(search(&node).await?["total"] == 3);
+    ensure!(channel_ids(&list) == ["fileHelper", "news", "stranger"], "{list}");
+    // Lists leave out the chat with the system, but the user may read it.
+    let hits = search(&node).await?;
+    ensure!(channel_ids(&hits["messages"]) == ["____system", "fileHelper", "news", "stranger"], "{hits}");
     Ok(())
+}
+
+fn channel_ids(rows: &Value) -> Vec<&str> {
+    let mut ids: Vec<_> = rows.as_array().into_iter().flatten().filter_map(|row| row["channel_id"].as_str()).collect();
+    ids.sort_unstable();
+    ids
 }
